@@ -43,27 +43,27 @@ use clap::ValueEnum;
 use crate::net::options::{IpvsScheduler, NetworkOptions};
 
 pub(crate) use agent::AgentOptions;
-pub use etcd::EtcdListen;
+pub(crate) use etcd::{EtcdListen};
 pub(crate) use file::{
     BACKUP_SCHEDULE_KEYS, files, read_entries, read_entries_with_text, read_values,
 };
 pub(crate) use flags::{Flags, cluster_domain, is_dual_stack};
 pub(crate) use k3s::arguments::K3sFlags;
 pub(crate) use keys::merge_keys;
-pub use paths::LocalPaths;
+pub(crate) use paths::{LocalPaths};
 pub(crate) use paths::{admin_kubeconfig_path, snapshot_passphrase_path};
 pub(crate) use server::ServerOptions;
 pub(crate) use shown::shown_flags;
 pub(crate) use snapshots::SnapshotSchedule;
 
 /// The default configuration file.
-pub const FILE: &str = "/etc/clusterd/config.yaml";
+pub(crate) const FILE: &str = "/etc/clusterd/config.yaml";
 /// The default data directory.
-pub const DATA_DIR: &str = "/var/lib/clusterd";
+pub(crate) const DATA_DIR: &str = "/var/lib/clusterd";
 /// The default path of the administrator's kubeconfig.
-pub const KUBECONFIG: &str = crate::client::kubeconfig::ADMIN_PATH;
+pub(crate) const KUBECONFIG: &str = crate::client::kubeconfig::ADMIN_PATH;
 /// The default port of the kubelet API.
-pub const KUBELET_PORT: u16 = 10_250;
+pub(crate) const KUBELET_PORT: u16 = 10_250;
 /// The default address of the cluster DNS, if the Service range contains it.
 pub(crate) const DEFAULT_CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
@@ -147,7 +147,7 @@ pub(crate) fn absolute_path(path: &str) -> Result<PathBuf, Error> {
 
 /// Returns the configuration file to read without `--config`: `$CLUSTERD_CONFIG`, or [`FILE`] if it
 /// exists.
-pub fn default_config_file() -> Option<PathBuf> {
+pub(crate) fn default_config_file() -> Option<PathBuf> {
     let named = std::env::var_os("CLUSTERD_CONFIG").filter(|it| !it.is_empty()).map(PathBuf::from);
     named.or_else(|| Some(PathBuf::from(FILE)).filter(|path| path.exists()))
 }

@@ -38,7 +38,7 @@ pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) ->
 
 /// Creates a body of `head`, the comma-separated `items`, and `tail`. It is copied chunk by chunk while
 /// it is sent, so a long list needs only one chunk of extra memory.
-pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
+pub(crate) fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
 
     if size + head.len() + tail.len() <= CHUNK_BYTES {

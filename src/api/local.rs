@@ -127,7 +127,7 @@ impl LocalClient {
     /// Ties the client to a Raft term, for leader-only components. Its writes fail once `term` has ended,
     /// even if they were delayed.
     #[must_use]
-    pub fn in_term(self, term: u64) -> Self {
+    pub(crate) fn in_term(self, term: u64) -> Self {
         Self { term: Some(term), ..self }
     }
 

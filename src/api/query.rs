@@ -71,7 +71,7 @@ impl Query {
     }
 
     /// Returns the `metadata.name` that the field selector requires, if any.
-    pub fn selected_name(&self) -> Option<String> {
+    pub(crate) fn selected_name(&self) -> Option<String> {
         let requirements = crate::object::selector::parse_fields(self.get("fieldSelector")).ok()?;
         let named =
             requirements.into_iter().find(|one| one.field == "metadata.name" && !one.negated)?;

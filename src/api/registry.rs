@@ -69,7 +69,7 @@ impl Registry {
     }
 
     /// The kinds of one group and version.
-    pub fn in_version(&self, group: &str, version: &str) -> &[Arc<Kind>] {
+    pub(crate) fn in_version(&self, group: &str, version: &str) -> &[Arc<Kind>] {
         let at = (group.to_owned(), version.to_owned());
         self.groups.get(&at).map(Vec::as_slice).unwrap_or_default()
     }
@@ -141,13 +141,13 @@ impl Kind {
     }
 
     /// Whether only the `status` subresource writes `status`.
-    pub fn has_status(&self) -> bool {
+    pub(crate) fn has_status(&self) -> bool {
         self.subresources.contains(&Subresource::Status)
     }
 
     /// Returns 404 or 405 if the request's scope does not fit the kind: a cluster-scoped kind in a
     /// namespace, or a namespaced kind without one. Only list and watch may span all namespaces.
-    pub fn check_scope(&self, at: &Attributes) -> Result<()> {
+    pub(crate) fn check_scope(&self, at: &Attributes) -> Result<()> {
         // In `/api/v1/namespaces/NAME`, NAME is parsed as both the object name and the namespace.
         let is_itself =
             self.gvk.group.is_empty() && self.resource == "namespaces" && at.namespace == at.name;
@@ -167,7 +167,7 @@ impl Kind {
     }
 
     /// Returns whether this kind is the storage version of its resource.
-    pub fn is_stored(&self) -> bool {
+    pub(crate) fn is_stored(&self) -> bool {
         self.gvk == self.storage_version
     }
 }

@@ -26,7 +26,7 @@ pub struct Kubeconfig {
 
 impl Kubeconfig {
     /// Renders the file as YAML.
-    pub fn to_yaml(&self) -> String {
+    pub(crate) fn to_yaml(&self) -> String {
         let Self { server, user, .. } = self;
         let ca = STANDARD.encode(&self.ca_pem);
         let certificate = STANDARD.encode(&self.identity.certificate_pem);

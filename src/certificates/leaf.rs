@@ -33,7 +33,7 @@ pub struct Identity {
 
 impl Identity {
     /// Returns this identity with the issuer's certificate appended to the chain.
-    pub fn with_issuer(&self, issuer_pem: &str) -> Self {
+    pub(crate) fn with_issuer(&self, issuer_pem: &str) -> Self {
         let certificate_pem = format!("{}{issuer_pem}", self.certificate_pem);
         Self { certificate_pem, key_pem: self.key_pem.clone() }
     }

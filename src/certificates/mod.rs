@@ -18,15 +18,15 @@
 //! A node's certificate is in `membership::agent`, and a site's in `ingress::acme`. The `pub` items here
 //! are released as `api::pki`.
 
-pub mod ca_hash;
+pub(crate) mod ca_hash;
 pub(crate) mod expiry;
 mod files;
 mod kubeconfig;
 mod leaf;
-pub mod member;
+pub(crate) mod member;
 mod renewal;
 pub(crate) mod replacement;
-pub mod request;
+pub(crate) mod request;
 pub(crate) mod rotation;
 mod shared;
 mod tls;
@@ -47,13 +47,14 @@ use tokio::sync::watch;
 
 pub use crate::object::csr::common_name;
 pub(crate) use crate::stdx::crypto::keys::{self, read_key_pair};
-pub use files::{make_dir, read as read_secret, write as write_secret};
-pub use kubeconfig::{Kubeconfig, write as write_kubeconfig};
-pub use leaf::{Identity, Leaf};
+pub(crate) use files::{make_dir, read as read_secret, write as write_secret};
+pub use kubeconfig::{write as write_kubeconfig};
+pub(crate) use kubeconfig::{Kubeconfig};
+pub use leaf::{Identity};
+pub(crate) use leaf::{Leaf};
 pub use shared::Shared;
-pub use tls::{
-    ByProtocol, ClientTlsOptions, SwapCertificate, client_config, provider, server_config,
-};
+pub use tls::{ClientTlsOptions, SwapCertificate, client_config, provider, server_config};
+pub(crate) use tls::{ByProtocol};
 
 use self::replacement::Trust;
 use crate::stdx::clock::SharedClock;
@@ -285,17 +286,17 @@ impl Pki {
     }
 
     /// The front-proxy CA, which signs the API server's client certificate for aggregated API servers.
-    pub fn front_proxy_ca(&self) -> &Authority {
+    pub(crate) fn front_proxy_ca(&self) -> &Authority {
         &self.front_proxy_ca
     }
 
     /// The key that signs service-account tokens, as PKCS#8.
-    pub fn signing_key_pkcs8(&self) -> &[u8] {
+    pub(crate) fn signing_key_pkcs8(&self) -> &[u8] {
         self.signing_key.serialized_der()
     }
 
     /// Returns the public service account key, as SubjectPublicKeyInfo.
-    pub fn signing_key_spki(&self) -> Vec<u8> {
+    pub(crate) fn signing_key_spki(&self) -> Vec<u8> {
         self.signing_key.subject_public_key_info()
     }
 
@@ -305,7 +306,7 @@ impl Pki {
     }
 
     /// Returns the kubelet's serving certificate, which is updated on renewal.
-    pub fn kubelet_serving(&self) -> Arc<SwapCertificate> {
+    pub(crate) fn kubelet_serving(&self) -> Arc<SwapCertificate> {
         self.kubelet_serving.clone()
     }
 
@@ -330,7 +331,7 @@ impl Pki {
 
     /// Builds the administrator's kubeconfig for `server`, such as "https://127.0.0.1:6443". `masters`
     /// are the URLs of all masters.
-    pub fn admin_kubeconfig(&self, server: &str, masters: &[String]) -> Result<Kubeconfig> {
+    pub(crate) fn admin_kubeconfig(&self, server: &str, masters: &[String]) -> Result<Kubeconfig> {
         let identity = self.identity(Leaf::Admin)?;
         Ok(Kubeconfig {
             server: server.to_owned(),
@@ -424,13 +425,13 @@ fn open_signing_key(dir: &Path) -> Result<KeyPair> {
 
 #[cfg(test)]
 #[allow(missing_docs)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::stdx::clock::ManualClock;
     use std::os::unix::fs::PermissionsExt;
 
     /// Creates a PKI in a temporary directory, with a manual clock set to 2026.
-    pub fn temporary_pki() -> (tempfile::TempDir, Arc<ManualClock>, Pki) {
+    pub(crate) fn temporary_pki() -> (tempfile::TempDir, Arc<ManualClock>, Pki) {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::at("2026-01-01T00:00:00Z".parse().unwrap());
         let pki = Pki::open(test_pki_options(dir.path()), clock.clone()).unwrap();
@@ -438,7 +439,7 @@ pub mod tests {
     }
 
     /// Creates a PKI that is valid now, because rustls reads the system clock.
-    pub fn pki_valid_now() -> (tempfile::TempDir, Pki) {
+    pub(crate) fn pki_valid_now() -> (tempfile::TempDir, Pki) {
         let (dir, clock, old) = temporary_pki();
         let now = jiff::Timestamp::now().as_second();
         let past = crate::stdx::clock::Clock::now(&*clock).as_second();

@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Pki {
     /// Starts a task that renews the leaf certificates periodically.
-    pub fn spawn_renewal(self: &Arc<Self>, tasks: &Tasks) {
+    pub(crate) fn spawn_renewal(self: &Arc<Self>, tasks: &Tasks) {
         let pki = self.clone();
         let job = BackgroundJob::with_target(JobKind::CERTIFICATE_RENEWAL, "master");
         tasks.spawn_loop("certificate-renewal", RESTART, move || {

@@ -12,7 +12,7 @@ use x509_parser::extensions::ParsedExtension;
 
 use super::keys::{INTEGER, OCTET_STRING, SEQUENCE};
 use super::{Authority, BACKDATE};
-pub use crate::object::csr::{SigningRequest, key_id};
+pub(crate) use crate::object::csr::{SigningRequest, key_id};
 
 /// As upstream, `notAfter` is not backdated for certificates whose lifetime is shorter than this.
 const SHORT_LIFETIME: Duration = Duration::from_secs(8 * 3600);

@@ -32,8 +32,8 @@ pub(crate) mod member_clients;
 pub(crate) mod node_feed;
 pub(crate) mod pages;
 pub(crate) mod request_metrics;
-pub mod servers;
-pub mod watch_cache;
+pub(crate) mod servers;
+pub(crate) mod watch_cache;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -88,14 +88,15 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 
 pub(crate) use certificates::serving as kubelet_serving;
-pub use certificates::{IDENTITY_KEY, Sign};
-pub use context::ClientFor;
+pub(crate) use certificates::{IDENTITY_KEY, Sign};
+pub(crate) use context::{ClientFor};
 pub use context::ManagerContext;
-pub use discovery::{Kinds, ServedKind};
+pub use discovery::{ServedKind};
+pub(crate) use discovery::{Kinds};
 pub use kubernetes_service::ApiServers;
 pub use node_ipam::PodCidrPool;
 pub(crate) use node_ipam::{DEFAULT_NODE_PREFIX_LENGTH, DEFAULT_NODE_PREFIX_LENGTH_IPV6};
-pub use options::ControllerOptions;
+pub(crate) use options::{ControllerOptions};
 pub use registration::Entry;
 
 use autoscaler::AutoscalerController;

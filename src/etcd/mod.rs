@@ -51,7 +51,8 @@ use tokio::sync::watch as latest;
 use tokio_util::sync::CancellationToken;
 
 pub use codec::Prost;
-pub use listen::{ClientVerifier, Listener, Tls};
+pub use listen::{Listener};
+pub(crate) use listen::{ClientVerifier, Tls};
 
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Leadership, Store};

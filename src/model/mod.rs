@@ -43,7 +43,7 @@ pub(crate) mod host_addresses;
 pub(crate) mod host_reachability;
 pub(crate) mod hub_view;
 pub(crate) mod ingress_classes;
-pub mod local_path;
+pub(crate) mod local_path;
 pub(crate) mod migration;
 pub(crate) mod network_policy;
 pub(crate) mod new_volume;

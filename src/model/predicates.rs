@@ -20,7 +20,7 @@ use crate::object::quota::Amounts as Quantities;
 pub type Amounts = BTreeMap<String, i64>;
 
 /// Converts a quantity to millicores for CPU and to whole units otherwise.
-pub fn amount(resource: &str, quantity: &ApiQuantity) -> i64 {
+pub(crate) fn amount(resource: &str, quantity: &ApiQuantity) -> i64 {
     let parsed = Quantity::parse(&quantity.0).unwrap_or(Quantity::ZERO);
     if resource == "cpu" { parsed.millis() } else { parsed.units() }
 }
@@ -86,7 +86,7 @@ pub(crate) fn pod_quantities(pod: &Pod, field: ResourceField) -> Quantities {
 /// The effective requests of a pod: the maximum of the sum of its containers and of each init container
 /// plus the sidecars started before it. Pod-level requests override this, and the overhead is added
 /// (component-helpers `resource.PodRequests`).
-pub fn pod_requests(pod: &Pod) -> Amounts {
+pub(crate) fn pod_requests(pod: &Pod) -> Amounts {
     to_amounts(pod_quantities(pod, ResourceField::Requests))
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn reserved_requests(pod: &Pod) -> Amounts {
 }
 
 /// Whether a toleration matches a taint (core/v1 `Toleration.ToleratesTaint`).
-pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or("");
     let key = toleration.key.as_deref().unwrap_or("");
     if (!effect.is_empty() && effect != taint.effect) || (!key.is_empty() && key != taint.key) {
@@ -175,7 +175,7 @@ fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str
 
 /// Whether a node matches all expressions and fields of a `NodeSelectorTerm`. An empty term matches no
 /// node.
-pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
+pub(crate) fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
     if expressions.is_empty() && fields.is_empty() {
@@ -228,7 +228,7 @@ pub struct HostPort {
 
 impl HostPort {
     /// Whether the two ports cannot be bound on the same node.
-    pub fn conflicts(&self, other: &Self) -> bool {
+    pub(crate) fn conflicts(&self, other: &Self) -> bool {
         self.port == other.port
             && self.protocol == other.protocol
             && (self.ip == other.ip || self.ip == "0.0.0.0" || other.ip == "0.0.0.0")
@@ -256,7 +256,7 @@ pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
 }
 
 /// Whether a pod is Succeeded or Failed, and so no longer uses resources.
-pub fn is_terminal(pod: &Pod) -> bool {
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }

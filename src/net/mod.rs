@@ -87,17 +87,18 @@ mod node_summary;
 pub mod options;
 mod own_addresses;
 mod packet_address;
-pub mod peers;
+pub(crate) mod peers;
 pub mod podnet;
 pub(crate) mod policy;
 pub mod proxy;
 mod rehearsal;
 mod service_cidrs;
-pub mod service_sync;
+pub(crate) mod service_sync;
 mod upkeep;
 
 pub(crate) use config::DNS_SERVER_PORT;
-pub use config::{DNS_PORT, IpStack, NetworkConfig, RESOLV_CONF};
+pub use config::{IpStack, NetworkConfig};
+pub(crate) use config::{DNS_PORT, RESOLV_CONF};
 
 use std::net::IpAddr;
 use std::sync::Arc;

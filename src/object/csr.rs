@@ -116,7 +116,7 @@ impl SigningRequest {
     }
 
     /// Returns the [`key_id`] of the request's public key.
-    pub fn key_id(&self) -> String {
+    pub(crate) fn key_id(&self) -> String {
         key_id(&self.public_key)
     }
 }

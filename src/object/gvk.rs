@@ -115,7 +115,7 @@ impl Gvr {
 
     /// Returns the name used in error messages: "pods" or "deployments.apps" (upstream's
     /// `GroupResource.String`).
-    pub fn group_resource(&self) -> String {
+    pub(crate) fn group_resource(&self) -> String {
         if self.group.is_empty() {
             self.resource.clone()
         } else {

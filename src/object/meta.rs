@@ -102,7 +102,7 @@ pub fn owners(object: &Value) -> &[Value] {
 }
 
 /// Returns the owner reference that has `controller: true`.
-pub fn controller_of(object: &Value) -> Option<&Value> {
+pub(crate) fn controller_of(object: &Value) -> Option<&Value> {
     owners(object).iter().find(|owner| owner.get("controller") == Some(&Value::Bool(true)))
 }
 

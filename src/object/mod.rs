@@ -35,10 +35,10 @@ pub(crate) mod federation;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod grants;
-pub mod gvk;
+pub(crate) mod gvk;
 pub(crate) mod helm;
 pub(crate) mod ingress;
-pub mod jsonpath;
+pub(crate) mod jsonpath;
 pub(crate) mod lifecycle;
 pub mod meta;
 pub(crate) mod names;
@@ -49,9 +49,9 @@ pub mod patch;
 pub(crate) mod pod_resources;
 pub(crate) mod pod_security;
 pub(crate) mod pod_support;
-pub mod quantity;
+pub(crate) mod quantity;
 pub(crate) mod queue;
-pub mod quota;
+pub(crate) mod quota;
 pub(crate) mod raw_json;
 pub(crate) mod rehearsal;
 pub(crate) mod restore_testing;
@@ -75,5 +75,6 @@ pub type Value = serde_json::Value;
 /// A JSON object.
 pub type Map = serde_json::Map<String, Value>;
 
-pub use gvk::{GroupKind, GroupVersion, Gvk, Gvr};
+pub use gvk::{Gvr};
+pub(crate) use gvk::{GroupKind, GroupVersion, Gvk};
 pub use status::Status;

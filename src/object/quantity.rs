@@ -56,7 +56,7 @@ impl Quantity {
     }
 
     /// Creates a decimal quantity from whole units.
-    pub const fn from_units(units: i64) -> Self {
+    pub(crate) const fn from_units(units: i64) -> Self {
         Self { nanos: units as i128 * NANOS, format: Format::DecimalSi }
     }
 
@@ -66,12 +66,12 @@ impl Quantity {
     }
 
     /// Creates a quantity of bytes that is formatted with binary suffixes.
-    pub const fn from_bytes(bytes: i64) -> Self {
+    pub(crate) const fn from_bytes(bytes: i64) -> Self {
         Self { nanos: bytes as i128 * NANOS, format: Format::BinarySi }
     }
 
     /// Returns the value in whole units, rounded up.
-    pub fn units(&self) -> i64 {
+    pub(crate) fn units(&self) -> i64 {
         saturate_to_i64(div_ceil(self.nanos, NANOS))
     }
 
@@ -86,34 +86,34 @@ impl Quantity {
     }
 
     /// Returns whether the quantity is less than zero.
-    pub fn is_negative(&self) -> bool {
+    pub(crate) fn is_negative(&self) -> bool {
         self.nanos < 0
     }
 
     /// Returns whether the quantity equals zero.
-    pub fn is_zero(&self) -> bool {
+    pub(crate) fn is_zero(&self) -> bool {
         self.nanos == 0
     }
 
     /// Returns the saturating sum. It has the format of `self`, unless `self` is zero.
-    pub fn plus(&self, other: &Self) -> Self {
+    pub(crate) fn plus(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_add(other.nanos), format }
     }
 
     /// Returns the saturating difference. It has the format of `self`, unless `self` is zero.
-    pub fn minus(&self, other: &Self) -> Self {
+    pub(crate) fn minus(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_sub(other.nanos), format }
     }
 
     /// Returns whether the quantity has no fractional part.
-    pub fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.nanos % NANOS == 0
     }
 
     /// Returns the canonical form of `text`, or `None` if it is not a quantity.
-    pub fn canonical(text: &str) -> Option<String> {
+    pub(crate) fn canonical(text: &str) -> Option<String> {
         Self::parse(text).ok().map(|quantity| quantity.to_string())
     }
 }

@@ -114,17 +114,17 @@ impl Selector {
     }
 
     /// Returns a selector that matches no object.
-    pub fn nothing() -> Self {
+    pub(crate) fn nothing() -> Self {
         Self { requirements: Vec::new(), nothing: true }
     }
 
     /// Returns whether the selector matches every object.
-    pub fn is_everything(&self) -> bool {
+    pub(crate) fn is_everything(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
 
     /// Builds an equality selector from key-value pairs, as in a Service or ReplicationController.
-    pub fn from_pairs<K: AsRef<str>, V: AsRef<str>>(
+    pub(crate) fn from_pairs<K: AsRef<str>, V: AsRef<str>>(
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Self {
         let requirements = pairs
@@ -139,7 +139,7 @@ impl Selector {
     }
 
     /// Converts a `metav1.LabelSelector`. Null matches nothing, and an empty selector matches everything.
-    pub fn from_label_selector(selector: &Value) -> Result<Self, String> {
+    pub(crate) fn from_label_selector(selector: &Value) -> Result<Self, String> {
         if selector.is_null() {
             return Ok(Self::nothing());
         }
@@ -191,7 +191,7 @@ impl Selector {
     }
 
     /// Returns whether the selector matches an object's labels, which `get` looks up by key.
-    pub fn matches_by<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
+    pub(crate) fn matches_by<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing && self.requirements.iter().all(|term| term.matches(&get))
     }
 
@@ -201,7 +201,7 @@ impl Selector {
     }
 
     /// Whether the selector matches the labels of a typed object.
-    pub fn matches_labels(
+    pub(crate) fn matches_labels(
         &self,
         labels: Option<&std::collections::BTreeMap<String, String>>,
     ) -> bool {
@@ -324,7 +324,7 @@ fn name_part_is_valid(text: &str, max: usize) -> bool {
 }
 
 /// Returns whether `key` is a valid label key: `[prefix/]name`.
-pub fn is_qualified_name(key: &str) -> bool {
+pub(crate) fn is_qualified_name(key: &str) -> bool {
     match key.split_once('/') {
         None => name_part_is_valid(key, 63),
         Some((prefix, name)) => is_dns_subdomain(prefix) && name_part_is_valid(name, 63),
@@ -332,17 +332,17 @@ pub fn is_qualified_name(key: &str) -> bool {
 }
 
 /// Returns whether `value` is a valid label value.
-pub fn is_label_value(value: &str) -> bool {
+pub(crate) fn is_label_value(value: &str) -> bool {
     value.is_empty() || name_part_is_valid(value, 63)
 }
 
 /// Returns whether `text` is an RFC 1123 subdomain of at most 253 bytes.
-pub fn is_dns_subdomain(text: &str) -> bool {
+pub(crate) fn is_dns_subdomain(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_dns_part)
 }
 
 /// Returns whether `text` is an RFC 1123 label of at most 63 bytes.
-pub fn is_dns_label(text: &str) -> bool {
+pub(crate) fn is_dns_label(text: &str) -> bool {
     text.len() <= 63 && is_dns_part(text)
 }
 

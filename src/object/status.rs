@@ -165,7 +165,7 @@ impl Status {
     }
 
     /// 401 Unauthorized: the credentials are missing or invalid.
-    pub fn unauthorized() -> Self {
+    pub(crate) fn unauthorized() -> Self {
         Self::failure(401, "Unauthorized", "Unauthorized")
     }
 
@@ -175,14 +175,14 @@ impl Status {
     }
 
     /// 405 MethodNotAllowed: the resource does not support `verb`.
-    pub fn method_not_supported(gvr: &Gvr, verb: &str) -> Self {
+    pub(crate) fn method_not_supported(gvr: &Gvr, verb: &str) -> Self {
         let message =
             format!("{verb} is not supported on resources of kind {:?}", gvr.group_resource());
         Self::failure(405, "MethodNotAllowed", message).with_object(gvr, "")
     }
 
     /// 406 NotAcceptable: no media type in the `Accept` header is supported.
-    pub fn not_acceptable(message: impl Into<String>) -> Self {
+    pub(crate) fn not_acceptable(message: impl Into<String>) -> Self {
         Self::failure(406, "NotAcceptable", message)
     }
 
@@ -197,7 +197,7 @@ impl Status {
     }
 
     /// 415 UnsupportedMediaType: the `Content-Type` is not supported.
-    pub fn unsupported_media_type(message: impl Into<String>) -> Self {
+    pub(crate) fn unsupported_media_type(message: impl Into<String>) -> Self {
         Self::failure(415, "UnsupportedMediaType", message)
     }
 
@@ -238,7 +238,7 @@ impl Status {
     }
 
     /// 429 TooManyRequests, with the delay before a retry.
-    pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
+    pub(crate) fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         let mut status = Self::failure(429, "TooManyRequests", message);
         status.details = Some(Box::new(Details { retry_after_seconds, ..Details::default() }));
         status
@@ -368,7 +368,7 @@ impl FieldError {
     }
 
     /// A required value is missing.
-    pub fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
+    pub(crate) fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(ErrorType::Required, field, Value::Null, detail)
     }
 
@@ -382,7 +382,7 @@ impl FieldError {
     }
 
     /// The value is invalid and is omitted from the message (upstream's `OmitValueType`).
-    pub fn invalid_omitting_value(field: impl Into<String>, detail: impl Into<String>) -> Self {
+    pub(crate) fn invalid_omitting_value(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(ErrorType::InvalidOmittingValue, field, Value::Null, detail)
     }
 
@@ -398,7 +398,7 @@ impl FieldError {
 
     /// The value is not one of `allowed`. The message lists them sorted, as upstream does for most fields of
     /// built-in kinds.
-    pub fn not_supported(
+    pub(crate) fn not_supported(
         field: impl Into<String>,
         value: impl Into<Value>,
         allowed: &[&str],
@@ -425,21 +425,21 @@ impl FieldError {
     }
 
     /// The string has more than `max` bytes.
-    pub fn too_long(field: impl Into<String>, max: usize) -> Self {
+    pub(crate) fn too_long(field: impl Into<String>, max: usize) -> Self {
         let unit = if max == 1 { "byte" } else { "bytes" };
         let detail = format!("may not be more than {max} {unit}");
         Self::new(ErrorType::TooLong, field, Value::Null, detail)
     }
 
     /// The list has more than `max` items.
-    pub fn too_many(field: impl Into<String>, actual: usize, max: usize) -> Self {
+    pub(crate) fn too_many(field: impl Into<String>, actual: usize, max: usize) -> Self {
         let unit = if max == 1 { "item" } else { "items" };
         let detail = format!("must have at most {max} {unit}");
         Self::new(ErrorType::TooMany, field, actual, detail)
     }
 
     /// The value has the wrong type.
-    pub fn type_invalid(
+    pub(crate) fn type_invalid(
         field: impl Into<String>,
         value: impl Into<Value>,
         detail: impl Into<String>,

@@ -26,7 +26,7 @@ pub fn parse(text: &str) -> Option<Timestamp> {
 }
 
 /// Formats a duration like upstream's `duration.HumanDuration`.
-pub fn human_duration(seconds: i64) -> String {
+pub(crate) fn human_duration(seconds: i64) -> String {
     let pair = |big: i64, unit: &str, small: i64, small_unit: &str| {
         if small == 0 { format!("{big}{unit}") } else { format!("{big}{unit}{small}{small_unit}") }
     };

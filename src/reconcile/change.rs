@@ -28,7 +28,7 @@ use crate::stdx::tasks::thread_safety::prove_send_and_sync;
 /// be reconciled again anyway, as when upstream's controller expectations expire.
 const CACHE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent writes in one reconcile pass.
-pub const CONCURRENT_WRITES_MAX: usize = 64;
+pub(crate) const CONCURRENT_WRITES_MAX: usize = 64;
 
 /// An API write, or an Event to record.
 #[derive(Clone, Debug, PartialEq)]
@@ -95,7 +95,7 @@ impl Change {
     }
 
     /// Replaces a typed object's status.
-    pub fn update_status<T: Object>(object: &T) -> Self {
+    pub(crate) fn update_status<T: Object>(object: &T) -> Self {
         Self::Update { target: object.target().sub("status"), object: object.to_value() }
     }
 
@@ -107,7 +107,7 @@ impl Change {
 
     /// Builds a merge patch with the object's uid and resourceVersion as preconditions. Use it to change
     /// list fields: a merge patch replaces the whole list and could lose a concurrent update.
-    pub fn merge_exact<T: Object>(object: &T, mut body: Value) -> Self {
+    pub(crate) fn merge_exact<T: Object>(object: &T, mut body: Value) -> Self {
         let revision = MetadataRef::of(object).resource_version.as_deref().unwrap_or("");
         meta::set(&mut body, &["metadata", "resourceVersion"], revision);
         Self::merge(object, body)
@@ -183,7 +183,7 @@ fn log_event(regarding: &ObjectReference, kind: EventType, reason: &str, message
 }
 
 /// Builds the `involvedObject` reference of an Event.
-pub fn reference_to<T: Object>(object: &T) -> ObjectReference {
+pub(crate) fn reference_to<T: Object>(object: &T) -> ObjectReference {
     let metadata = MetadataRef::of(object);
     ObjectReference {
         api_version: Some(T::API_VERSION.to_owned()),
@@ -285,7 +285,7 @@ impl Pass {
     }
 
     /// Applies changes in order and stops at the first error.
-    pub async fn apply_all(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+    pub(crate) async fn apply_all(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         for change in changes {
             self.apply(change).await?;
         }
@@ -293,7 +293,7 @@ impl Pass {
     }
 
     /// Applies independent changes concurrently. Returns the results in the order of `changes`.
-    pub async fn apply_each(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
+    pub(crate) async fn apply_each(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
         let writes = changes.into_iter().map(|change| self.apply(change));
         futures::stream::iter(writes).buffered(CONCURRENT_WRITES_MAX).collect().await
     }
@@ -301,7 +301,7 @@ impl Pass {
     /// Applies independent changes in batches of 1, 2, 4, … and stops after a batch with a failure, since
     /// the remaining requests would probably fail too (upstream's `slowStartBatch`). Returns the results
     /// of the attempted changes.
-    pub async fn slow_start(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
+    pub(crate) async fn slow_start(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
         let mut changes = changes.into_iter();
         let mut responses = Vec::with_capacity(changes.len());
         let mut batch = 1;
@@ -354,7 +354,7 @@ impl Pass {
     }
 
     /// Waits until the informer caches contain all writes of this reconcile.
-    pub async fn wait_for_caches(&self) {
+    pub(crate) async fn wait_for_caches(&self) {
         let written = std::mem::take(&mut *self.written.lock());
 
         let wait = async {

@@ -94,7 +94,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     }
 
     /// Creates a queue with a custom backoff.
-    pub fn with_retry(retry: Backoff) -> Self {
+    pub(crate) fn with_retry(retry: Backoff) -> Self {
         Self::with_retry_and_name(retry, None)
     }
 
@@ -197,7 +197,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     }
 
     /// Counts a failure and requeues the key with backoff. Returns the delay.
-    pub fn retry(&self, key: K) -> Duration {
+    pub(crate) fn retry(&self, key: K) -> Duration {
         let failures = {
             let mut state = self.inner.state.lock();
             state.retries += 1;
@@ -300,7 +300,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     }
 
     /// The number of keys dropped because the queue was full.
-    pub fn dropped_key_count(&self) -> u64 {
+    pub(crate) fn dropped_key_count(&self) -> u64 {
         self.inner.state.lock().dropped
     }
 }

@@ -14,7 +14,7 @@
 
 mod agent;
 mod ca_rotation;
-pub mod ctl;
+pub(crate) mod ctl;
 mod floating;
 mod host_risks;
 #[cfg(test)]
@@ -48,7 +48,7 @@ use crate::config::merge::Merged;
 use crate::config::{self, address};
 use crate::volume_worker::worker;
 
-pub use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
+pub(crate) use crate::cli::process::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 
 /// Idle blocking threads take turns. With Tokio's ten seconds, a node's periodic work reaches each of them in
 /// time, so the threads of one burst would stay for good.

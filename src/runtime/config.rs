@@ -33,7 +33,7 @@ pub struct NodeConfig {
 
 impl NodeConfig {
     /// Returns the directory of the pod with this uid.
-    pub fn pod_dir(&self, uid: &str) -> PathBuf {
+    pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.data_dir.join("pods").join(uid)
     }
 }

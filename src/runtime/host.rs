@@ -62,7 +62,7 @@ impl Host {
     /// Returns the instances of a pod's container (one per restart) that were started, oldest first. It
     /// queries the engine, because a client may have seen a pod status that this node's informer has not
     /// received yet.
-    pub async fn started_containers(
+    pub(crate) async fn started_containers(
         &self,
         pod: &core::Pod,
         name: &str,
@@ -94,12 +94,12 @@ impl Host {
     }
 
     /// Records an event about a pod.
-    pub fn pod_event(&self, model: &PodModel, kind: EventType, reason: &str, message: String) {
+    pub(crate) fn pod_event(&self, model: &PodModel, kind: EventType, reason: &str, message: String) {
         self.recorder.event(&pod_object_reference(model, None), kind, reason, message);
     }
 
     /// Records an event about a container of a pod.
-    pub fn record_container_event(
+    pub(crate) fn record_container_event(
         &self,
         model: &PodModel,
         unit: &PodContainer,

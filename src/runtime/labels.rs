@@ -3,26 +3,26 @@
 /// The name of the node that created the container. Only containers with this label are managed.
 pub const NODE: &str = "io.clusterd.node";
 /// The pod's uid.
-pub const POD_UID: &str = "io.kubernetes.pod.uid";
+pub(crate) const POD_UID: &str = "io.kubernetes.pod.uid";
 /// The pod's name.
-pub const POD_NAME: &str = "io.kubernetes.pod.name";
+pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
 /// The pod's namespace.
-pub const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
+pub(crate) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
 /// The container's name; [`SANDBOX_NAME`] for a sandbox.
-pub const CONTAINER: &str = "io.kubernetes.container.name";
+pub(crate) const CONTAINER: &str = "io.kubernetes.container.name";
 /// The container name of a sandbox, as in upstream's dockershim.
-pub const SANDBOX_NAME: &str = "POD";
+pub(crate) const SANDBOX_NAME: &str = "POD";
 /// The id of the container's sandbox, as in upstream's dockershim.
-pub const SANDBOX_ID: &str = "io.kubernetes.sandbox.id";
+pub(crate) const SANDBOX_ID: &str = "io.kubernetes.sandbox.id";
 /// The restart count of the container or sandbox.
-pub const ATTEMPT: &str = "io.clusterd.attempt";
+pub(crate) const ATTEMPT: &str = "io.clusterd.attempt";
 /// How often all containers of the pod had been restarted together; absent if never.
 pub(crate) const ROUND: &str = "io.clusterd.round";
 /// A hash of the container's spec, used to detect changes.
-pub const HASH: &str = "io.clusterd.hash";
+pub(crate) const HASH: &str = "io.clusterd.hash";
 /// The `imageID` to report in the container's status.
 pub const IMAGE: &str = "io.clusterd.image";
 /// The termination grace period in seconds, used if the pod object no longer exists.
-pub const GRACE: &str = "io.clusterd.grace-seconds";
+pub(crate) const GRACE: &str = "io.clusterd.grace-seconds";
 /// Present if the mounts that ask for it are recursively read-only.
 pub(crate) const RECURSIVE_READ_ONLY: &str = "io.clusterd.recursive-read-only";

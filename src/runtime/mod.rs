@@ -50,14 +50,15 @@ mod spans;
 mod stack_service;
 pub(crate) mod static_pods;
 pub mod stats;
-pub mod volumes;
-pub mod worker;
+pub(crate) mod volumes;
+pub(crate) mod worker;
 
 #[cfg(test)]
 mod tests;
 
 pub use config::{Machine, NodeConfig};
-pub use host::{Host, SharedHost};
+pub use host::{Host};
+pub(crate) use host::{SharedHost};
 pub use kubelet::Node;
 pub(in crate::runtime) use kubelet::{Kubelet, SharedKubelet};
 pub(in crate::runtime) use spans::{orphan_span, pod_span};

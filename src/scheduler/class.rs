@@ -69,7 +69,7 @@ impl EquivalenceClass {
     }
 
     /// The index in [`EquivalenceClass::failures`] of the node's filter failure, if it has one.
-    pub fn failure_index(&self, row: usize) -> Option<usize> {
+    pub(crate) fn failure_index(&self, row: usize) -> Option<usize> {
         usize::from(self.verdicts[row]).checked_sub(1)
     }
 
@@ -91,7 +91,7 @@ impl EquivalenceClass {
     }
 
     /// Returns the total score from node-local plugins for each node index in `rows`.
-    pub fn scores(&self, rows: &[usize]) -> Vec<i64> {
+    pub(crate) fn scores(&self, rows: &[usize]) -> Vec<i64> {
         let mut totals: Vec<i64> = rows.iter().map(|row| self.base[*row]).collect();
 
         for RawScores { weight, normalization, by_row } in &self.relative {
@@ -137,7 +137,7 @@ impl EquivalenceCache {
     }
 
     /// Caches an equivalence class, so that the next equivalent pod reuses its plugin results.
-    pub fn return_to_cache(&mut self, mut class: EquivalenceClass) {
+    pub(crate) fn return_to_cache(&mut self, mut class: EquivalenceClass) {
         if self.classes.len() >= CLASSES_MAX
             && let Some(oldest) = self.classes.values().min_by_key(|class| class.last_used)
         {

@@ -12,7 +12,7 @@ use super::class::EquivalenceClass;
 use super::cluster::Cluster;
 use super::cluster::table::NodeRow;
 use super::pod::PodInfo;
-pub use super::verdict::{FilterFailure, Normalization, Reasons, SCORE_MAX};
+pub(crate) use super::verdict::{FilterFailure, Normalization, Reasons, SCORE_MAX};
 
 /// The kinds of [`ClusterEvent`], by which the queue indexes unschedulable pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -135,7 +135,7 @@ pub trait Plugin: Send + Sync {
 
 /// A QueueingHint for filters that read only the Node object: whether the node passes the filter now and
 /// did not before the event.
-pub fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
+pub(crate) fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
     match event {
         ClusterEvent::Node { old, new: Some(new) } => accepted(new) && !old.is_some_and(&accepted),
         _ => false,

@@ -32,12 +32,12 @@
 
 mod advice;
 mod affinity;
-pub mod class;
+pub(crate) mod class;
 pub mod cluster;
 pub(crate) mod config;
 mod consultation;
 pub mod cycle;
-pub mod cycle_state;
+pub(crate) mod cycle_state;
 mod device_binding;
 mod device_events;
 mod devices;
@@ -52,9 +52,9 @@ mod placement;
 pub mod plugins;
 pub mod pod;
 mod pre_bind;
-pub mod preemption;
+pub(crate) mod preemption;
 mod profile;
-pub mod queue;
+pub(crate) mod queue;
 pub(crate) mod rebalance;
 pub mod run;
 mod sparse;

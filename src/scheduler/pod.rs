@@ -12,9 +12,9 @@ use crate::model::predicates::{self, Amounts, HostPort};
 
 /// The CPU request, in millicores, that scoring assumes for a container without one (upstream's
 /// `DefaultMilliCPURequest`).
-pub const SCORE_CPU_MILLIS: i64 = 100;
+pub(crate) const SCORE_CPU_MILLIS: i64 = 100;
 /// The memory request, in bytes, that scoring assumes for a container without one.
-pub const SCORE_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
+pub(crate) const SCORE_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
 
 /// A pod and its precomputed scheduling inputs.
 #[derive(Clone, Debug)]
@@ -78,13 +78,13 @@ impl PodInfo {
     }
 
     /// `status.nominatedNodeName`, or "".
-    pub fn nominated_node(&self) -> &str {
+    pub(crate) fn nominated_node(&self) -> &str {
         let status = self.pod.status.as_ref();
         status.and_then(|status| status.nominated_node_name.as_deref()).unwrap_or("")
     }
 
     /// Whether the pod's DisruptionTarget condition says that the scheduler preempted it.
-    pub fn was_preempted(&self) -> bool {
+    pub(crate) fn was_preempted(&self) -> bool {
         let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
         conditions.into_iter().flatten().any(|condition| {
             condition.type_ == "DisruptionTarget"
@@ -95,7 +95,7 @@ impl PodInfo {
 
     /// Whether both pods have the same requests, labels, priority and deletion state, so that replacing
     /// one with the other changes no totals in the scheduler cache.
-    pub fn has_same_footprint(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_footprint(&self, other: &Self) -> bool {
         let same_object = Arc::ptr_eq(&self.pod, &other.pod);
         same_object
             || (self.terminating == other.terminating
@@ -107,7 +107,7 @@ impl PodInfo {
 
     /// The key of the pod's equivalence class: all pod fields that node-local plugins read. Pods with
     /// equal keys get equal plugin results.
-    pub fn class_key(&self) -> Vec<u8> {
+    pub(crate) fn class_key(&self) -> Vec<u8> {
         let spec = self.pod.spec.as_ref();
         let affinity = spec.and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
         let selector = spec.and_then(|spec| spec.node_selector.as_ref());

@@ -48,7 +48,7 @@ pub const NAME: &str = DEFAULT_NAME;
 pub const USER: &str = "system:kube-scheduler";
 /// Maximum number of in-flight API writes. At the limit, the next scheduling cycle waits for one to
 /// finish.
-pub const WRITES_MAX: usize = 256;
+pub(crate) const WRITES_MAX: usize = 256;
 /// The scheduling loop lets other tasks run after working for this long.
 const TIME_SLICE: Duration = Duration::from_micros(400);
 

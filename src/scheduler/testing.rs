@@ -24,12 +24,12 @@ thread_local! {
 }
 
 /// Called whenever the scheduler reads a node or a node's domain, or tests a pod against a selector.
-pub fn count_visit() {
+pub(crate) fn count_visit() {
     VISITS.set(VISITS.get() + 1);
 }
 
 /// Returns the number of nodes and pods that `work` visits.
-pub fn count_visits(work: impl FnOnce()) -> usize {
+pub(crate) fn count_visits(work: impl FnOnce()) -> usize {
     let before = VISITS.get();
     work();
     VISITS.get() - before
@@ -52,7 +52,7 @@ pub fn pod(name: &str, cpu: &str, spec: Value) -> Arc<PodInfo> {
 }
 
 /// A pod with these labels.
-pub fn pod_with_labels(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc<PodInfo> {
+pub(crate) fn pod_with_labels(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc<PodInfo> {
     let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}});
     let mut full_spec = json!({"containers": [container]});
     full_spec.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
@@ -61,7 +61,7 @@ pub fn pod_with_labels(name: &str, cpu: &str, labels: Value, spec: Value) -> Arc
 }
 
 /// Builds a pod from a complete JSON object.
-pub fn pod_from_json(pod: Value) -> Arc<PodInfo> {
+pub(crate) fn pod_from_json(pod: Value) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap())))
 }
 
@@ -171,12 +171,12 @@ impl SchedulerFixture {
     }
 
     /// Runs one scheduling cycle.
-    pub fn run_cycle(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
+    pub(crate) fn run_cycle(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
         schedule(pod, &mut self.cluster, &self.plugins, tie_break)
     }
 
     /// Returns the node that wins for every tie-break, or "" if there is a tie.
-    pub fn best_node_unless_tied(&mut self, pod: &Arc<PodInfo>) -> String {
+    pub(crate) fn best_node_unless_tied(&mut self, pod: &Arc<PodInfo>) -> String {
         let choose = |tie_break| match self.run_cycle(pod, tie_break) {
             Decision::Bind(node) => node,
             Decision::Unschedulable(why) => panic!("{}", why.message()),
@@ -188,7 +188,7 @@ impl SchedulerFixture {
     }
 
     /// Schedules a pod and assumes it on the selected node.
-    pub fn schedule_and_assume(&mut self, pod: Arc<PodInfo>, tie_break: u64) -> String {
+    pub(crate) fn schedule_and_assume(&mut self, pod: Arc<PodInfo>, tie_break: u64) -> String {
         match self.run_cycle(&pod, tie_break) {
             Decision::Bind(node) => {
                 self.run(pod, &node);
@@ -199,7 +199,7 @@ impl SchedulerFixture {
     }
 
     /// Runs a cycle that must find the pod unschedulable.
-    pub fn expect_unschedulable(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
+    pub(crate) fn expect_unschedulable(&mut self, pod: &Arc<PodInfo>) -> Unschedulable {
         match self.run_cycle(pod, 0) {
             Decision::Unschedulable(why) => why,
             Decision::Bind(node) => panic!("bound to {node}"),

@@ -23,12 +23,12 @@ pub struct FilterFailure {
 
 impl FilterFailure {
     /// A failure that preemption might resolve.
-    pub fn resolvable(reason: &'static str) -> Self {
+    pub(crate) fn resolvable(reason: &'static str) -> Self {
         Self { reasons: Reasons::One(reason), unresolvable: false }
     }
 
     /// A failure that only a change to the node or the pod can resolve.
-    pub fn unresolvable(reason: &'static str) -> Self {
+    pub(crate) fn unresolvable(reason: &'static str) -> Self {
         Self { reasons: Reasons::One(reason), unresolvable: true }
     }
 

@@ -32,7 +32,7 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Upstream's `SafeEncodeString`: maps any text onto the name alphabet, character by character.
 /// Pod template hashes are written this way.
-pub fn safe_encode(text: &str) -> String {
+pub(crate) fn safe_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| SUFFIX_ALPHABET[byte as usize % SUFFIX_ALPHABET.len()] as char)
         .collect()

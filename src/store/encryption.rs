@@ -20,13 +20,13 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(30);
 
 impl Store {
     /// Subscribes to the encryption status of this member's data directory.
-    pub fn encryption(&self) -> watch::Receiver<Option<Encryption>> {
+    pub(crate) fn encryption(&self) -> watch::Receiver<Option<Encryption>> {
         self.shared.encryption.subscribe()
     }
 
     /// Generates a new key for all later writes. Existing rows are re-encrypted in the background, and
     /// then the old keys are deleted ([`Encryption::is_rotation_complete`]).
-    pub async fn rotate_key(&self) -> Result<(), Error> {
+    pub(crate) async fn rotate_key(&self) -> Result<(), Error> {
         let disk = self.disk().ok_or(Error::Closed)?;
         run_blocking(move || disk.rotate_key()).await?;
         self.publish_encryption_status();

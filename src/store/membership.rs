@@ -31,7 +31,7 @@ impl Store {
     }
 
     /// Subscribes to the membership as applied on this member.
-    pub fn watch_members(&self) -> tokio::sync::watch::Receiver<Members> {
+    pub(crate) fn watch_members(&self) -> tokio::sync::watch::Receiver<Members> {
         self.shared.members.subscribe()
     }
 
@@ -41,22 +41,22 @@ impl Store {
     }
 
     /// Returns the results of the latest consistency check, as far as this member has received them.
-    pub fn consistency(&self) -> Vec<Consistency> {
+    pub(crate) fn consistency(&self) -> Vec<Consistency> {
         self.shared.consistency.borrow().clone()
     }
 
     /// Subscribes to the results of consistency checks.
-    pub fn watch_consistency(&self) -> tokio::sync::watch::Receiver<Vec<Consistency>> {
+    pub(crate) fn watch_consistency(&self) -> tokio::sync::watch::Receiver<Vec<Consistency>> {
         self.shared.consistency.subscribe()
     }
 
     /// Adds a learner. Succeeds without a change if `id` is already a member.
-    pub async fn add_learner(&self, id: u64) -> Result<(), Error> {
+    pub(crate) async fn add_learner(&self, id: u64) -> Result<(), Error> {
         self.change_membership(MembershipGoal::Learner(id), |members, _| members.contains(id)).await
     }
 
     /// Promotes a learner to voter. Returns [`Error::Behind`] until it has caught up.
-    pub async fn promote(&self, id: u64) -> Result<(), Error> {
+    pub(crate) async fn promote(&self, id: u64) -> Result<(), Error> {
         let is_voter = |members: &Members, _: &Leadership| {
             members.voters.contains(&id) && members.outgoing.is_empty()
         };
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is `None`.
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<(), Error> {
+    pub(crate) async fn transfer_leadership(&self, to: Option<u64>) -> Result<(), Error> {
         let before = self.shared.leadership.borrow().leader_id;
         let is_leader = |_: &Members, leadership: &Leadership| match to {
             Some(_) => leadership.leader_id == to,

@@ -91,29 +91,29 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::thread_safety::prove_send_and_sync;
 
-pub use condition::{Field, Nested, Relation};
+pub use condition::{Relation};
+pub(crate) use condition::{Field, Nested};
 pub use config::Config;
-pub use disk::keyring::{Encryption, encryption_of};
+pub(crate) use disk::keyring::{Encryption, encryption_of};
 pub(crate) use disk::lock::lock_data_dir;
 pub(crate) use disk::space::Room;
 pub use error::Error;
-pub use lease::{Lease, LeaseOp};
-pub use members::{Consistency, Members, Progress};
-pub use raft::storage::Position;
-pub use recovery::corruption::quarantine;
-pub use recovery::export::{Export, Import};
-pub use recovery::quorum_loss::{
-    force_new_cluster, last_flushed_position, last_log_position, recover_without_log,
-};
-pub use shared::{Alarm, Leadership, Stats};
+pub(crate) use lease::{Lease, LeaseOp};
+pub use members::{Progress};
+pub(crate) use members::{Consistency, Members};
+pub(crate) use raft::storage::{Position};
+pub(crate) use recovery::corruption::{quarantine};
+pub use recovery::export::{Import};
+pub(crate) use recovery::export::{Export};
+pub(crate) use recovery::quorum_loss::{force_new_cluster, last_flushed_position, last_log_position, recover_without_log};
+pub use shared::{Stats};
+pub(crate) use shared::{Alarm, Leadership};
 pub(crate) use stored::StoredEntry;
 pub use transport::Transport;
-pub use txn::{
-    Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
-    TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,
-};
-pub use view::View;
-pub use watcher::Watcher;
+pub use txn::{Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Txn};
+pub(crate) use txn::{KEY_BYTES_MAX, Slot, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TxnReply, VALUE_BYTES_MAX};
+pub(crate) use view::{View};
+pub(crate) use watcher::{Watcher};
 
 use encoding::command;
 use proposal::{Proposal, TxnWaiter};
@@ -255,7 +255,7 @@ impl Store {
 
     /// Evaluates a read-only transaction on this member's applied state, without going through the log.
     /// Like [`Store::view`], the result may be stale.
-    pub fn read_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
+    pub(crate) fn read_txn(&self, txn: Txn) -> Result<TxnReply, Error> {
         if !txn.only_reads() {
             return Err(Error::Invalid(
                 "a read-only transaction must not contain writes".to_owned(),
@@ -275,7 +275,7 @@ impl Store {
     }
 
     /// Returns the keys attached to a lease.
-    pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
+    pub(crate) fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         self.shared.state.load().leases.attached_keys(id)
     }
 
@@ -324,7 +324,7 @@ impl Store {
     }
 
     /// Returns the keyspace as of `revision`. Fails if the revision is compacted or in the future.
-    pub fn view_at(&self, keyspace: Keyspace, revision: u64) -> Result<View, Error> {
+    pub(crate) fn view_at(&self, keyspace: Keyspace, revision: u64) -> Result<View, Error> {
         let state = self.shared.state.load_full();
         let space = state.keyspace_state(keyspace);
         let requested = revision;
@@ -337,7 +337,7 @@ impl Store {
     }
 
     /// Waits until this member has applied `revision`. Returns [`Error::Future`] on timeout.
-    pub async fn wait_applied(
+    pub(crate) async fn wait_applied(
         &self,
         keyspace: Keyspace,
         revision: u64,
@@ -384,7 +384,7 @@ impl Store {
 
     /// Reports that another member's process has exited while its host is still reachable. If it was the
     /// leader, a new one is elected within a few ticks. A false report costs at most one election.
-    pub fn report_member_down(&self, member: u64) {
+    pub(crate) fn report_member_down(&self, member: u64) {
         // If the Raft thread has stopped, there is no election to start.
         let _ = self.inputs.send(RaftThreadInput::MemberDown(member));
     }
@@ -405,7 +405,7 @@ impl Store {
     }
 
     /// Returns the active alarms with their member ids: `CORRUPT` for any member, `NOSPACE` for this one.
-    pub fn alarms(&self) -> Vec<(u64, Alarm)> {
+    pub(crate) fn alarms(&self) -> Vec<(u64, Alarm)> {
         self.shared.alarms()
     }
 

@@ -36,7 +36,7 @@ impl Keyspace {
     }
 
     /// Returns the keyspace with the given on-disk byte, if there is one.
-    pub fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|keyspace| keyspace.byte() == byte)
     }
 
@@ -74,7 +74,7 @@ impl KeyRange {
     }
 
     /// Returns the range from `start` (inclusive) to `end` (exclusive).
-    pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+    pub(crate) fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: Some(end.into()) }
     }
 
@@ -311,14 +311,14 @@ impl Txn {
 
     /// Adds an operation to the failure branch.
     #[must_use]
-    pub fn otherwise(mut self, op: Op) -> Self {
+    pub(crate) fn otherwise(mut self, op: Op) -> Self {
         self.failure.push(op);
         self
     }
 
     /// Makes the transaction fail with [`super::Error::Fenced`] unless it is applied in `term`.
     #[must_use]
-    pub fn in_term(mut self, term: u64) -> Self {
+    pub(crate) fn in_term(mut self, term: u64) -> Self {
         self.term = Some(term);
         self
     }
@@ -326,7 +326,7 @@ impl Txn {
     /// Marks a write that is not latency-sensitive, such as a lease renewal. It is proposed together with
     /// the next write, or at the next tick.
     #[must_use]
-    pub fn deferrable(mut self) -> Self {
+    pub(crate) fn deferrable(mut self) -> Self {
         self.patient = true;
         self
     }
@@ -493,7 +493,7 @@ impl Entry {
     /// Returns the value with its embedded revision (see [`Slot`]) replaced by `revision`, or unchanged
     /// if it embeds none. A DELETED watch event uses this to show the last value with the revision of the
     /// deletion.
-    pub fn value_at_revision(&self, revision: u64) -> Bytes {
+    pub(crate) fn value_at_revision(&self, revision: u64) -> Bytes {
         let Some(slot) = self.slot else { return self.value.clone() };
         let start = slot.offset as usize;
         concat_with_revision(

@@ -237,7 +237,7 @@ pub(super) mod tests {
     use serde_json::json;
 
     /// Builds a CertificateSigningRequest for this subject.
-    pub fn signing_request(signer: &str, common_name: &str, organization: &str) -> Value {
+    pub(crate) fn signing_request(signer: &str, common_name: &str, organization: &str) -> Value {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();

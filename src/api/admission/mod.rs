@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-pub use node_restriction::is_forbidden_label;
+pub(crate) use node_restriction::{is_forbidden_label};
 pub use plugins::plugins;
 
 use super::context::Attributes;
@@ -84,7 +84,7 @@ impl Request {
     }
 
     /// Whether the request is for the given subresource of the given resource.
-    pub fn is_sub(&self, group: &str, resource: &str, subresource: &str) -> bool {
+    pub(crate) fn is_sub(&self, group: &str, resource: &str, subresource: &str) -> bool {
         let gvr = self.attributes.gvr.as_ref();
         gvr.is_some_and(|gvr| gvr.group == group && gvr.resource == resource)
             && self.attributes.subresource == subresource
@@ -148,7 +148,7 @@ pub trait Plugin: Send + Sync {
 
 #[cfg(test)]
 #[allow(missing_docs)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::api::authz::tests::resource;
 

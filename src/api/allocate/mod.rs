@@ -12,7 +12,7 @@
 mod addresses;
 mod claimed_ports;
 mod families;
-pub mod pod_ranges;
+pub(crate) mod pod_ranges;
 mod ports;
 mod spec;
 #[cfg(test)]

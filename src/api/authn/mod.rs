@@ -6,17 +6,17 @@
 //! is anonymous, and may only read health and version.
 
 pub(crate) mod anonymous_access;
-pub mod bootstrap_token;
+pub(crate) mod bootstrap_token;
 pub(crate) mod config;
 pub(crate) mod issuers;
-pub mod jwt;
+pub(crate) mod jwt;
 pub(crate) mod oidc;
-pub mod review;
+pub(crate) mod review;
 mod secret_token;
-pub mod service_account;
+pub(crate) mod service_account;
 pub(crate) mod token_extension;
 pub(crate) mod token_use;
-pub mod x509;
+pub(crate) mod x509;
 
 use std::sync::Arc;
 
@@ -36,13 +36,13 @@ use crate::object::well_known;
 use crate::stdx::clock::SharedClock;
 
 /// The key in a user's `extra` that identifies the credential.
-pub const CREDENTIAL_ID: &str = well_known::user_extra::CREDENTIAL_ID;
+pub(crate) const CREDENTIAL_ID: &str = well_known::user_extra::CREDENTIAL_ID;
 /// The group of all authenticated users.
-pub const AUTHENTICATED: &str = "system:authenticated";
+pub(crate) const AUTHENTICATED: &str = "system:authenticated";
 /// The group of anonymous requests.
-pub const UNAUTHENTICATED: &str = "system:unauthenticated";
+pub(crate) const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The user name of anonymous requests.
-pub const ANONYMOUS: &str = "system:anonymous";
+pub(crate) const ANONYMOUS: &str = "system:anonymous";
 /// The superuser group, which is authorized for everything.
 pub const MASTERS: &str = "system:masters";
 
@@ -151,7 +151,7 @@ impl Authentication {
     }
 
     /// Returns the issuer of service account tokens.
-    pub fn service_accounts(&self) -> Arc<ServiceAccounts> {
+    pub(crate) fn service_accounts(&self) -> Arc<ServiceAccounts> {
         self.service_accounts.clone()
     }
 
@@ -229,7 +229,7 @@ pub fn anonymous(path: &str) -> Option<User> {
 }
 
 /// Adds a group unless the user has it.
-pub fn add_group(user: &mut User, group: &str) {
+pub(crate) fn add_group(user: &mut User, group: &str) {
     if !user.groups.iter().any(|have| have == group) {
         user.groups.push(group.to_owned());
     }

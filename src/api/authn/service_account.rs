@@ -128,7 +128,7 @@ impl ServiceAccounts {
     }
 
     /// Returns the OIDC discovery document for `/.well-known/openid-configuration`.
-    pub fn openid_configuration(&self, jwks_uri: &str) -> Value {
+    pub(crate) fn openid_configuration(&self, jwks_uri: &str) -> Value {
         json!({
             "issuer": self.issuer,
             "jwks_uri": jwks_uri,
@@ -145,7 +145,7 @@ impl ServiceAccounts {
 
     /// Handles a POST to `serviceaccounts/NAME/token`: returns the TokenRequest with the token in its
     /// status.
-    pub fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
+    pub(crate) fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
         self.check_token_request_names(namespace, name, &body)?;
 
         let accounts = Gvr::new("", "v1", "serviceaccounts");

@@ -4,8 +4,8 @@
 //! so permissions are purely additive.
 
 pub mod node;
-pub mod rbac;
-pub mod review;
+pub(crate) mod rbac;
+pub(crate) mod review;
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl Authorization {
     }
 
     /// Returns the Node authorizer's graph of nodes and the objects that their pods use.
-    pub fn graph(&self) -> Arc<Graph> {
+    pub(crate) fn graph(&self) -> Arc<Graph> {
         self.graph.clone()
     }
 }
@@ -228,7 +228,7 @@ pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
 
 #[cfg(test)]
 #[allow(missing_docs)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::api::objects::MemoryObjects;
 

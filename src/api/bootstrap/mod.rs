@@ -17,7 +17,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-pub use self::table::{rbac_objects, rules_of_default};
+pub(crate) use self::table::{rbac_objects, rules_of_default};
 use crate::api::authz::rbac::rule::{missing, rules_of};
 use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
 use crate::api::network_settings::SECONDARY_SERVICE_CIDR;
@@ -41,7 +41,7 @@ const REJECTED_CODES: [u16; 2] = [422, 403];
 const FIELD_MANAGER: &str = "kube-apiserver";
 
 /// Returns the user that the API server's own writes run as.
-pub fn apiserver_user() -> User {
+pub(crate) fn apiserver_user() -> User {
     User {
         name: "system:apiserver".to_owned(),
         groups: vec![crate::api::authn::MASTERS.to_owned()],

@@ -20,8 +20,8 @@
 
 mod audit;
 mod constrained;
-pub mod identity;
-pub mod impersonate;
+pub(crate) mod identity;
+pub(crate) mod impersonate;
 mod old_client;
 pub(super) mod revocation;
 mod service;

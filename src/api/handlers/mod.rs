@@ -3,17 +3,17 @@
 //! The handlers take typed options and values, so that in-process clients ([`super::local`]) can call
 //! them without HTTP.
 
-pub mod admit;
+pub(crate) mod admit;
 mod apply_body;
 mod convert;
-pub mod create;
-pub mod delete;
-pub mod deletecollection;
+pub(crate) mod create;
+pub(crate) mod delete;
+pub(crate) mod deletecollection;
 pub mod encode;
 mod fields;
 mod filter;
-pub mod get;
-pub mod list;
+pub(crate) mod get;
+pub(crate) mod list;
 mod list_encoder;
 pub(crate) mod list_item;
 mod list_response;
@@ -21,11 +21,11 @@ mod node_feed;
 pub mod patch;
 mod prepare;
 mod representation;
-pub mod scale;
+pub(crate) mod scale;
 mod selection;
 #[cfg(test)]
 mod tests;
-pub mod update;
+pub(crate) mod update;
 pub mod watch;
 pub mod write;
 

@@ -96,24 +96,24 @@ impl ObjectStore {
     }
 
     /// Returns the locally applied state, which may lag behind other members.
-    pub fn cached(&self) -> View {
+    pub(crate) fn cached(&self) -> View {
         self.store.view(KEYSPACE)
     }
 
     /// Returns a linearizable view, which has every write that was acknowledged before this call.
-    pub async fn fresh(&self) -> Result<View> {
+    pub(crate) async fn fresh(&self) -> Result<View> {
         self.store.linearizable_view(KEYSPACE).await.map_err(failure)
     }
 
     /// Catches up with the leader and returns whether the state is now newer than `revision`. Call this
     /// before rejecting a request based on local state, which may be stale.
-    pub async fn catch_up_past(&self, revision: u64) -> bool {
+    pub(crate) async fn catch_up_past(&self, revision: u64) -> bool {
         let fresh = tokio::time::timeout(CATCH_UP_MAX, self.fresh()).await;
         fresh.is_ok_and(|view| view.is_ok_and(|view| view.revision() > revision))
     }
 
     /// Returns a store snapshot at `revision` or newer.
-    pub async fn not_older_than(&self, revision: u64) -> Result<View> {
+    pub(crate) async fn not_older_than(&self, revision: u64) -> Result<View> {
         let view = self.cached();
         if view.revision() >= revision {
             return Ok(view);
@@ -310,12 +310,12 @@ pub(crate) fn decode_or_log(entry: &Entry) -> Option<Value> {
 
 /// Returns whether an object is nested so deeply that it breaks a list or watch for clients, whose
 /// parsers stop at 128 levels. Such objects are rejected, but an earlier release may have stored one.
-pub fn is_unreadable(object: &Value) -> bool {
+pub(crate) fn is_unreadable(object: &Value) -> bool {
     depth(object) > OBJECT_DEPTH_MAX
 }
 
 /// Decodes a store entry into an object, including its `resourceVersion`.
-pub fn value_of(entry: &Entry) -> Result<Value> {
+pub(crate) fn value_of(entry: &Entry) -> Result<Value> {
     let mut value = decode(&entry.value)?;
     if entry.slot.is_some() {
         meta::set(&mut value, &["metadata", "resourceVersion"], entry.mod_revision.to_string());
@@ -325,7 +325,7 @@ pub fn value_of(entry: &Entry) -> Result<Value> {
 
 /// Returns the previous value of a key that `event` deleted or replaced, with the event's revision as its
 /// `resourceVersion`.
-pub fn last_bytes(event: &Event, entry: &Entry) -> Bytes {
+pub(crate) fn last_bytes(event: &Event, entry: &Entry) -> Bytes {
     entry.value_at_revision(event.revision)
 }
 

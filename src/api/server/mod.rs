@@ -10,9 +10,11 @@ mod listen;
 use std::sync::Arc;
 
 pub use self::listen::{Listener, Protocol, connection, serve};
-pub use super::server_info::{git_version, version};
-pub use super::state::endpoint::{Endpoint, EndpointRequest};
-pub use super::state::{Api, Call, Check, Document, Metrics, Parts};
+pub use super::server_info::{version};
+pub(crate) use super::server_info::{git_version};
+pub(crate) use super::state::endpoint::{Endpoint, EndpointRequest};
+pub use super::state::{Api, Call, Parts};
+pub(crate) use super::state::{Check, Document, Metrics};
 use super::{admission, crd_controller};
 
 impl Api {

@@ -49,7 +49,7 @@ impl Call {
     }
 
     /// Adds a warning to the response, unless it is a duplicate.
-    pub fn warn(&self, text: impl Into<String>) {
+    pub(crate) fn warn(&self, text: impl Into<String>) {
         let text = text.into();
         let mut warnings = self.warnings.lock();
         if !warnings.contains(&text) {
@@ -75,7 +75,7 @@ impl Call {
 
     /// Returns a copy of this request context for the object `name`, without warnings and with the same
     /// request ID.
-    pub fn for_name(&self, name: &str) -> Self {
+    pub(crate) fn for_name(&self, name: &str) -> Self {
         let mut attributes = self.attributes.clone();
         name.clone_into(&mut attributes.name);
         Self {

@@ -46,7 +46,7 @@ pub trait Endpoint: Send + Sync {
 
 impl EndpointRequest {
     /// Returns the 405 for a method that the endpoint does not support.
-    pub fn unknown_method(&self) -> Status {
+    pub(crate) fn unknown_method(&self) -> Status {
         let no_resource = Gvr::new("", "", "");
         Status::method_not_supported(&no_resource, &self.method.as_str().to_lowercase())
     }

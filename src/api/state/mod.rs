@@ -290,7 +290,7 @@ impl Api {
 
     /// Restricts network clients to the health and version endpoints until [`Api::release`]. A master
     /// that has not joined its cluster yet must not serve its empty store as the cluster state.
-    pub fn hold(&self) {
+    pub(crate) fn hold(&self) {
         self.held.send_replace(true);
     }
 
@@ -316,7 +316,7 @@ impl Api {
     }
 
     /// Makes `/readyz` fail, so that clients move to another master before their connections close.
-    pub fn begin_shutdown(&self) {
+    pub(crate) fn begin_shutdown(&self) {
         self.draining.store(true, Ordering::Release);
     }
 

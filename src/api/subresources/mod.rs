@@ -4,10 +4,10 @@
 //! `approval`, `ephemeralcontainers` and `resize` are ordinary partial updates, which [`super::handlers`]
 //! serves.
 
-pub mod binding;
+pub(crate) mod binding;
 mod commands;
 mod connect;
-pub mod eviction;
+pub(crate) mod eviction;
 pub(crate) mod proxy;
 mod rewrite;
 mod streams;

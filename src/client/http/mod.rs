@@ -38,7 +38,7 @@ use crate::object::{Value, meta};
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::Tasks;
 
-pub use super::error::EMPTY_NAME_MESSAGE;
+pub(crate) use super::error::{EMPTY_NAME_MESSAGE};
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -66,7 +66,7 @@ impl Http {
     }
 
     /// Like [`Self::new`], but calls `on_warning` for each `Warning` header in a response.
-    pub fn with_warnings(
+    pub(crate) fn with_warnings(
         access: &Access,
         user_agent: &str,
         tasks: Tasks,
@@ -159,7 +159,7 @@ impl Http {
     }
 
     /// Uses the certificates of `access` for new connections. In-flight requests are not affected.
-    pub fn set_credentials(&self, access: &Access) -> anyhow::Result<()> {
+    pub(crate) fn set_credentials(&self, access: &Access) -> anyhow::Result<()> {
         let tls = tls_config_with_roots(trusted_roots(access)?, access.identity.as_ref())?;
         self.inner.set_credentials(Credentials {
             tls: TlsConnector::from(Arc::new(tls)),
@@ -272,7 +272,7 @@ fn parse_warning_headers(headers: &HeaderMap) -> impl Iterator<Item = String> {
 }
 
 /// Parses the Status in an error response, or builds one from the HTTP code and body.
-pub fn status_from_response(code: u16, body: &[u8]) -> Status {
+pub(crate) fn status_from_response(code: u16, body: &[u8]) -> Status {
     match serde_json::from_slice::<Status>(body) {
         Ok(status) if status.code != 0 => status,
         _ if code == 404 => Status::no_such_path(),
@@ -282,7 +282,7 @@ pub fn status_from_response(code: u16, body: &[u8]) -> Status {
 
 /// Returns the URL path of an object or subresource. An empty name is an error: the path would address
 /// the collection, and a DELETE would remove all of its objects.
-pub fn object_path(target: &Target) -> Result<String> {
+pub(crate) fn object_path(target: &Target) -> Result<String> {
     match target.name.is_empty() {
         true => Err(Status::bad_request(EMPTY_NAME_MESSAGE)),
         false => Ok(request_path(target)),
@@ -315,7 +315,7 @@ pub fn escape(text: &str) -> String {
 }
 
 /// Appends the non-empty `parameters` to `path` as a query string.
-pub fn with_query(path: String, parameters: &[(&str, &str)]) -> String {
+pub(crate) fn with_query(path: String, parameters: &[(&str, &str)]) -> String {
     let non_empty = parameters.iter().filter(|(_, value)| !value.is_empty());
     let pairs: Vec<String> =
         non_empty.map(|(name, value)| format!("{name}={}", escape(value))).collect();
@@ -323,7 +323,7 @@ pub fn with_query(path: String, parameters: &[(&str, &str)]) -> String {
 }
 
 /// Returns the path and query of a list request or, if `watch` is set, a watch request.
-pub fn list_path(target: &Target, options: &ListOptions, watch: bool) -> String {
+pub(crate) fn list_path(target: &Target, options: &ListOptions, watch: bool) -> String {
     let number = |value: u64| if value == 0 { String::new() } else { value.to_string() };
     let flag = |value: bool| if value { "true" } else { "" };
     let parameters = [
@@ -352,7 +352,7 @@ pub(crate) fn path_with_write_options(path: String, options: &WriteOptions) -> S
 }
 
 /// Returns the `DeleteOptions` body of a delete request.
-pub fn delete_body(options: &DeleteOptions) -> Value {
+pub(crate) fn delete_body(options: &DeleteOptions) -> Value {
     let mut body = serde_json::json!({"apiVersion": "v1", "kind": "DeleteOptions"});
     if let Some(seconds) = options.grace_period_seconds {
         body["gracePeriodSeconds"] = seconds.into();

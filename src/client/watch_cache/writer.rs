@@ -206,7 +206,7 @@ impl Writer {
 
     /// Keeps the writer from the disk until the result is dropped.
     #[cfg(test)]
-    pub async fn hang(&self) -> impl Drop {
+    pub(crate) async fn hang(&self) -> impl Drop {
         self.open_files.lock().await
     }
 }

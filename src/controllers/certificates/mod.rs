@@ -15,10 +15,10 @@ pub(crate) mod trust_bundle;
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
-pub use approve::{Approver, IDENTITY_KEY};
-pub use clean::Cleaner;
+pub(crate) use approve::{Approver, IDENTITY_KEY};
+pub(crate) use clean::{Cleaner};
 pub(super) use pod_requests::PodRequestCleaner;
-pub use sign::{Sign, Signer};
+pub(crate) use sign::{Sign, Signer};
 
 use crate::object::csr::SigningRequest;
 use crate::object::well_known::{NODE_USER_PREFIX, signer};

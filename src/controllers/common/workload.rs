@@ -110,12 +110,12 @@ impl<T: Object> LocalWorkload<T> {
     }
 
     /// Whether the workload runs only in other clusters.
-    pub fn runs_elsewhere(&self) -> bool {
+    pub(crate) fn runs_elsewhere(&self) -> bool {
         self.propagated.as_ref().is_some_and(|propagated| !propagated.copy.runs())
     }
 
     /// Stores the status and the annotations of a changed [`Self::object`].
-    pub async fn update_status(&self, pass: &Pass, changed: &T) -> Result<()> {
+    pub(crate) async fn update_status(&self, pass: &Pass, changed: &T) -> Result<()> {
         let target = changed.target().sub("status");
         let Some(propagated) = &self.propagated else {
             return pass

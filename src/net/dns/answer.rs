@@ -214,7 +214,7 @@ impl Response {
     }
 
     /// Clears the AA flag, for responses that include records from an upstream server.
-    pub fn not_authoritative(&mut self) {
+    pub(crate) fn not_authoritative(&mut self) {
         self.bytes[2] &= !4;
     }
 

@@ -188,7 +188,7 @@ impl Forwarder {
     }
 
     /// Resolves the external target of a CNAME chain and appends its records to `response`.
-    pub async fn chase(
+    pub(crate) async fn chase(
         &self,
         request: &[u8],
         original: &Question,

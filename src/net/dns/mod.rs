@@ -5,9 +5,9 @@
 //! domains and rewrites, `pods` gives the pods of stacks Docker's resolver, `shared_names` finds the
 //! services of other stacks for them, and `server` owns the sockets.
 
-pub mod answer;
+pub(crate) mod answer;
 mod docker_resolver;
-pub mod forward;
+pub(crate) mod forward;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod metrics;
@@ -15,7 +15,7 @@ mod netns;
 mod node_names;
 mod overrides;
 pub(super) mod pods;
-pub mod records;
+pub(crate) mod records;
 pub mod server;
 mod shared_names;
 mod startup;
@@ -23,6 +23,6 @@ mod startup;
 mod tests;
 mod upstreams;
 pub mod wire;
-pub mod zone;
+pub(crate) mod zone;
 
 pub(super) use startup::{DnsRecords, start};

@@ -10,12 +10,12 @@ pub const HEADER: usize = 12;
 /// Maximum length of an encoded name.
 const NAME_BYTES_MAX: usize = 255;
 /// Size of an EDNS OPT record without options.
-pub const OPT_BYTES: usize = 11;
+pub(crate) const OPT_BYTES: usize = 11;
 /// The encoded parent of all reverse names of IPv6 addresses.
 pub(super) const IP6_ARPA: &[u8] = b"\x03ip6\x04arpa\0";
 
 /// DNS record type codes.
-pub mod kind {
+pub(crate) mod kind {
     #![allow(missing_docs)] // Standard mnemonics.
     pub const A: u16 = 1;
     pub const NS: u16 = 2;
@@ -67,7 +67,7 @@ pub fn name(text: &str) -> Option<Name> {
 }
 
 /// Returns the `in-addr.arpa` name of an address.
-pub fn reverse(address: Ipv4Addr) -> Name {
+pub(crate) fn reverse(address: Ipv4Addr) -> Name {
     let [a, b, c, d] = address.octets();
     name(&format!("{d}.{c}.{b}.{a}.in-addr.arpa")).unwrap_or_default()
 }
@@ -90,7 +90,7 @@ pub fn parent(name: &[u8]) -> Option<&[u8]> {
 }
 
 /// Parses an `in-addr.arpa` name into its address.
-pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
+pub(crate) fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
     let mut all = labels(name);
     let mut octet = || std::str::from_utf8(all.next()?).ok()?.parse::<u8>().ok();
     let d = octet()?;

@@ -68,7 +68,7 @@ impl Error {
     }
 
     /// Returns the errno, if there is one.
-    pub fn errno(&self) -> Option<i32> {
+    pub(crate) fn errno(&self) -> Option<i32> {
         match self {
             Self::Refused { source, .. } => source.raw_os_error(),
             Self::Socket(error) => error.raw_os_error(),

@@ -45,7 +45,7 @@ impl Message {
     }
 
     /// Appends a big-endian `u32` attribute.
-    pub fn be32(&mut self, kind: u16, value: u32) -> &mut Self {
+    pub(crate) fn be32(&mut self, kind: u16, value: u32) -> &mut Self {
         self.attr(kind, &value.to_be_bytes())
     }
 
@@ -114,7 +114,7 @@ impl<'a> Attr<'a> {
     }
 
     /// Returns the payload as a big-endian `u32`, or 0 if it is too short.
-    pub fn be32(&self) -> u32 {
+    pub(crate) fn be32(&self) -> u32 {
         self.value.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
     }
 }

@@ -17,13 +17,14 @@ use std::collections::BTreeSet;
 use crate::net::netlink::{Message, Result, Socket};
 use crate::stdx::net::ip::Family;
 
-pub use expr::{Expr, Verdict, register};
+pub use expr::{register};
+pub(crate) use expr::{Expr, Verdict};
 pub(crate) use read::table_name;
 
 /// The name of clusterd's nftables table.
 pub const TABLE: &str = "clusterd";
 /// `NFPROTO_IPV4`.
-pub const FAMILY_IP: u8 = 2;
+pub(crate) const FAMILY_IP: u8 = 2;
 /// `NFPROTO_IPV6`.
 pub(crate) const FAMILY_IP6: u8 = 10;
 /// `NFPROTO_BRIDGE`.
@@ -207,19 +208,19 @@ impl Transaction {
     }
 
     /// Creates the table if it does not exist.
-    pub fn add_table(&mut self) -> &mut Self {
+    pub(crate) fn add_table(&mut self) -> &mut Self {
         self.push_message(kind::NEW_TABLE, NLM_F_CREATE, |table| {
             table.be32(2, 0);
         })
     }
 
     /// Deletes the table and its contents.
-    pub fn delete_table(&mut self) -> &mut Self {
+    pub(crate) fn delete_table(&mut self) -> &mut Self {
         self.push_message(kind::DEL_TABLE, 0, |_| {})
     }
 
     /// Creates a chain. With a `hook`, it is a base chain.
-    pub fn add_chain(&mut self, name: &str, hook: Option<Hook>) -> &mut Self {
+    pub(crate) fn add_chain(&mut self, name: &str, hook: Option<Hook>) -> &mut Self {
         self.push_message(kind::NEW_CHAIN, NLM_F_CREATE, |chain| {
             chain.text(3, name);
             let Some(hook) = hook else { return };
@@ -231,7 +232,7 @@ impl Transaction {
     }
 
     /// Deletes a chain and its rules. The chain must be unreferenced.
-    pub fn delete_chain(&mut self, name: &str) -> &mut Self {
+    pub(crate) fn delete_chain(&mut self, name: &str) -> &mut Self {
         self.flush_chain(name).push_message(kind::DEL_CHAIN, 0, |chain| {
             chain.text(3, name);
         })
@@ -245,12 +246,12 @@ impl Transaction {
     }
 
     /// Appends a rule to a chain.
-    pub fn add_rule(&mut self, chain: &str, fill: impl FnOnce(&mut Expr<'_>)) -> &mut Self {
+    pub(crate) fn add_rule(&mut self, chain: &str, fill: impl FnOnce(&mut Expr<'_>)) -> &mut Self {
         self.push_rule_message(chain, NLM_F_APPEND, "", fill)
     }
 
     /// Inserts a rule with a comment at the start of a chain.
-    pub fn insert_rule(
+    pub(crate) fn insert_rule(
         &mut self,
         chain: &str,
         comment: &str,
@@ -303,14 +304,14 @@ impl Transaction {
     }
 
     /// Deletes a rule by its handle.
-    pub fn delete_rule(&mut self, chain: &str, handle: u64) -> &mut Self {
+    pub(crate) fn delete_rule(&mut self, chain: &str, handle: u64) -> &mut Self {
         self.push_message(kind::DEL_RULE, 0, |rule| {
             rule.text(2, chain).attr(3, &handle.to_be_bytes());
         })
     }
 
     /// Creates a set or map.
-    pub fn add_set(&mut self, spec: &SetSpec, id: u32) -> &mut Self {
+    pub(crate) fn add_set(&mut self, spec: &SetSpec, id: u32) -> &mut Self {
         self.push_set_message(spec.name, spec, 0, id)
     }
 
@@ -425,7 +426,7 @@ impl Transaction {
     }
 
     /// Adds elements to a set.
-    pub fn add_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
+    pub(crate) fn add_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
         self.push_element_messages(kind::NEW_ELEMENT, NLM_F_CREATE, set, elements)
     }
 
@@ -445,7 +446,7 @@ impl Transaction {
     }
 
     /// Removes elements of a set.
-    pub fn delete_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
+    pub(crate) fn delete_elements(&mut self, set: &str, elements: &[(Vec<u8>, Data)]) -> &mut Self {
         self.push_element_messages(kind::DEL_ELEMENT, 0, set, elements)
     }
 

@@ -7,9 +7,9 @@
 //!
 //! One tunnel carries both families of a dual-stack cluster. Direct routes need a node IP in each.
 
-pub mod kernel;
+pub(crate) mod kernel;
 mod local_host;
-pub mod plan;
+pub(crate) mod plan;
 mod remote_nodes;
 mod wireguard;
 

@@ -146,12 +146,12 @@ pub fn ensure() -> anyhow::Result<bool> {
 }
 
 /// Like [`ensure`], in nftables only.
-pub fn ensure_nft() -> anyhow::Result<bool> {
+pub(crate) fn ensure_nft() -> anyhow::Result<bool> {
     ForwardRules::of(Family::V4).ensure_nft()
 }
 
 /// Like [`ensure`], in legacy x_tables only.
-pub fn ensure_before_pod() -> anyhow::Result<()> {
+pub(crate) fn ensure_before_pod() -> anyhow::Result<()> {
     ForwardRules::of(Family::V4).ensure_before_pod()
 }
 

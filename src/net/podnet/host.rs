@@ -17,7 +17,7 @@ use super::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
 use super::{forwarding, ipv6};
 
 /// The MTU used when the host has no uplink.
-pub const MTU_DEFAULT: u32 = 1500;
+pub(crate) const MTU_DEFAULT: u32 = 1500;
 
 /// Enables IP forwarding, creates the `clusterd0` interface with the cluster DNS address, and adds
 /// catch-all routes for the cluster and Service CIDRs. Idempotent.

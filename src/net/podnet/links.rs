@@ -27,16 +27,16 @@ use super::connection::{Connection, Listener};
 pub(crate) use super::routes::{IpAssignment, IpRoute};
 
 /// The name prefix of host-side pod links. It is followed by the pod IP in hexadecimal.
-pub const POD_LINK_PREFIX: &str = "cld";
+pub(crate) const POD_LINK_PREFIX: &str = "cld";
 /// The name of the node link: the host interface that holds the pod gateway and cluster DNS addresses.
 /// The Service CIDR is routed to it.
-pub const NODE_LINK: &str = "clusterd0";
+pub(crate) const NODE_LINK: &str = "clusterd0";
 /// The unused veth peer of [`NODE_LINK`].
-pub const NODE_LINK_PEER: &str = "clusterd1";
+pub(crate) const NODE_LINK_PEER: &str = "clusterd1";
 /// The name of the interface inside a pod.
-pub const POD_INTERFACE: &str = "eth0";
+pub(crate) const POD_INTERFACE: &str = "eth0";
 /// The `rtm_protocol` that marks our routes (`ip route show proto 201`).
-pub const ROUTE_PROTOCOL: u8 = 201;
+pub(crate) const ROUTE_PROTOCOL: u8 = 201;
 
 /// The attribute that holds a link's IPv4 settings.
 const IFLA_INET_CONF: u16 = 1;
@@ -151,7 +151,7 @@ impl Links {
     }
 
     /// Creates the `clusterd0` interface if it is missing and brings it up. Returns its index.
-    pub fn ensure_node_link(&mut self) -> Result<u32> {
+    pub(crate) fn ensure_node_link(&mut self) -> Result<u32> {
         if self.link(NODE_LINK)?.is_none() {
             self.add_link(NODE_LINK, LinkVeth::new(NODE_LINK, NODE_LINK_PEER).build())?;
         }
@@ -169,7 +169,7 @@ impl Links {
     }
 
     /// Brings a link up.
-    pub fn up(&mut self, index: u32, name: &str) -> Result<()> {
+    pub(crate) fn up(&mut self, index: u32, name: &str) -> Result<()> {
         let change = LinkUnspec::new_with_index(index).up().build();
         let request = self.kernel.handle().link().change(change).execute();
         self.kernel.run(&format!("bring up {name}"), request)
@@ -193,7 +193,7 @@ impl Links {
 
     /// Checks for veth support by creating and deleting the `clusterd0` interface, unless it already
     /// exists.
-    pub fn probe_veth(&mut self) -> Result<()> {
+    pub(crate) fn probe_veth(&mut self) -> Result<()> {
         if self.link(NODE_LINK)?.is_some() {
             return Ok(());
         }
@@ -202,7 +202,7 @@ impl Links {
     }
 
     /// Deletes a link. Succeeds if it does not exist.
-    pub fn remove_link(&mut self, name: &str) -> Result<()> {
+    pub(crate) fn remove_link(&mut self, name: &str) -> Result<()> {
         let link = LinkUnspec::new_with_name(name).build();
         let request = self.kernel.handle().link().del_with_message(link).execute();
         let result = self.kernel.run(&format!("remove link {name}"), request);
@@ -221,7 +221,7 @@ impl Links {
     }
 
     /// Sets a link's MTU if it differs.
-    pub fn set_mtu(&mut self, link: &Link, mtu: u32) -> Result<()> {
+    pub(crate) fn set_mtu(&mut self, link: &Link, mtu: u32) -> Result<()> {
         if link.mtu == mtu {
             return Ok(());
         }
@@ -245,7 +245,7 @@ impl LinkMonitor {
 
     /// Waits until a link is operationally up. Returns `false` if no notification arrives within
     /// `timeout`.
-    pub fn wait_running(&mut self, index: u32, timeout: Duration) -> Result<bool> {
+    pub(crate) fn wait_running(&mut self, index: u32, timeout: Duration) -> Result<bool> {
         self.kernel.wait(timeout, |message| {
             parse_link(message).is_some_and(|link| link.index == index && link.running)
         })
@@ -254,7 +254,7 @@ impl LinkMonitor {
 
 /// Returns whether a notification may affect the routes to other nodes: a change to a non-pod link, or
 /// the deletion of one of our gateway routes.
-pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
+pub(crate) fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
     match message {
         RouteNetlinkMessage::NewLink(entry) | RouteNetlinkMessage::DelLink(entry) => {
             !is_pod_link(entry)

@@ -5,14 +5,14 @@
 
 pub(super) mod attached;
 pub(crate) mod changes;
-pub mod connection;
+pub(crate) mod connection;
 pub(crate) mod diversion;
 pub mod docker_user;
 pub(super) mod forwarding;
 pub(super) mod hairpin;
 pub(super) mod hooks;
 pub mod host;
-pub mod ipam;
+pub(crate) mod ipam;
 pub(super) mod ipv6;
 pub mod links;
 pub(super) mod observed;
@@ -197,7 +197,7 @@ impl Network {
     }
 
     /// Waits until the host ports may have changed.
-    pub async fn host_ports_changed(&self) {
+    pub(crate) async fn host_ports_changed(&self) {
         self.ports_changed.notified().await;
     }
 

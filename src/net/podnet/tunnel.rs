@@ -22,13 +22,13 @@ use super::links::{Link, Links, encode_ipv4_settings, has_ipv4_settings, ignore_
 use super::routes::address_family;
 
 /// The name of the VXLAN link.
-pub const TUNNEL_LINK: &str = "clusterd-vxlan";
+pub(crate) const TUNNEL_LINK: &str = "clusterd-vxlan";
 /// The name of the WireGuard link.
 pub(crate) const WIREGUARD_LINK: &str = "clusterd-wg";
 /// The VXLAN network identifier (VNI).
 const VXLAN_VNI: u32 = 201;
 /// The bytes that VXLAN adds to a packet: the outer IPv4, UDP, VXLAN and Ethernet headers.
-pub const VXLAN_OVERHEAD_BYTES: u32 = 50;
+pub(crate) const VXLAN_OVERHEAD_BYTES: u32 = 50;
 
 /// An Ethernet MAC address.
 pub type Mac = [u8; 6];
@@ -184,7 +184,7 @@ impl Links {
     }
 
     /// Deletes the FDB entry for `mac`. Succeeds if it does not exist.
-    pub fn remove_fdb_entry(&mut self, link: u32, mac: Mac) -> Result<()> {
+    pub(crate) fn remove_fdb_entry(&mut self, link: u32, mac: Mac) -> Result<()> {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Bridge;
         message.header.ifindex = link;

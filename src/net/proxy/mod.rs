@@ -13,10 +13,10 @@ mod affinity;
 mod all_ports;
 mod family;
 mod flows;
-pub mod health;
+pub(crate) mod health;
 mod held_ports;
 pub(crate) mod ipvs;
-pub mod layout;
+pub(crate) mod layout;
 mod merged;
 pub(crate) mod metrics;
 mod nftables;
@@ -188,7 +188,7 @@ impl Proxy {
 
     /// Sets the node addresses and ports that Services may not claim. The caller must pass affected
     /// Services to the next [`Proxy::sync`].
-    pub fn set_reserved(&mut self, reserved: ReservedPorts) {
+    pub(crate) fn set_reserved(&mut self, reserved: ReservedPorts) {
         self.reserved = reserved;
     }
 

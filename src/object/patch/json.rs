@@ -157,7 +157,7 @@ pub(crate) fn try_apply(current: &Value, ops: &Value) -> Result<Value, Error> {
 }
 
 /// Returns strict field validation messages for operation fields that RFC 6902 does not define.
-pub fn unknown_fields(ops: &Value) -> Vec<String> {
+pub(crate) fn unknown_fields(ops: &Value) -> Vec<String> {
     let mut all = Vec::new();
     for (index, op) in ops.as_array().into_iter().flatten().enumerate() {
         for name in op.as_object().into_iter().flat_map(Map::keys) {

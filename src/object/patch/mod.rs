@@ -5,9 +5,9 @@
 
 pub mod apply;
 pub(crate) mod configuration;
-pub mod fields;
+pub(crate) mod fields;
 pub mod json;
-pub mod managed;
+pub(crate) mod managed;
 pub mod merge;
 pub(crate) mod scale;
 pub mod strategic;
@@ -17,7 +17,7 @@ mod typed;
 use super::{Status, Value};
 
 /// Formats a value like Go's `%v`, for error messages that copy upstream.
-pub fn go_print(value: &Value) -> String {
+pub(crate) fn go_print(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),

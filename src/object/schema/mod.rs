@@ -8,7 +8,7 @@ pub(crate) mod decisions;
 pub mod decode;
 mod docs;
 pub mod encode;
-pub mod openapi;
+pub(crate) mod openapi;
 mod openapi_operations;
 mod openapi_protobuf;
 mod shape;
@@ -146,7 +146,7 @@ pub struct Field {
 
 impl Field {
     /// Returns whether `value` is equivalent to unset: a zero value of a non-pointer field.
-    pub fn is_unset(&self, value: &Value) -> bool {
+    pub(crate) fn is_unset(&self, value: &Value) -> bool {
         let zero = match (&self.ty, value) {
             (Type::Any | Type::Fields, _) | (Type::IntOrString, Value::String(_)) => false,
             (Type::Quantity, Value::String(text)) => text == "0",
@@ -189,7 +189,7 @@ impl Struct {
     }
 
     /// Returns the Go type name used in error messages, such as `DeploymentSpec`.
-    pub fn go_name(&self) -> &str {
+    pub(crate) fn go_name(&self) -> &str {
         self.name.rsplit('.').next().unwrap_or("")
     }
 }
@@ -229,7 +229,7 @@ impl Schemas {
     }
 
     /// Looks up a type by full name (`io.k8s.api.core.v1.PodSpec`) or short name (`core.v1.PodSpec`).
-    pub fn root_by_name(&self, name: &str) -> Option<Root<'_>> {
+    pub(crate) fn root_by_name(&self, name: &str) -> Option<Root<'_>> {
         let id = match self.by_name.get(name) {
             Some(id) => *id,
             None => *self.by_name.get(table::full_name(name).as_str())?,
@@ -282,7 +282,7 @@ impl<'a> Root<'a> {
     }
 
     /// Returns the kind name for error messages.
-    pub fn kind_name(&self) -> &'a str {
+    pub(crate) fn kind_name(&self) -> &'a str {
         self.kind.map_or_else(|| self.get().go_name(), |kind| kind.kind.as_str())
     }
 }

@@ -21,7 +21,7 @@ impl Root<'_> {
     /// Makes zero values in `new` present or absent as they are in `old`. A Go client drops `hostNetwork:
     /// false` from an object that it reads and writes back. That must not count as a change, or it would
     /// trigger a rollout.
-    pub fn keep_zeros(&self, new: &mut Value, old: &Value) {
+    pub(crate) fn keep_zeros(&self, new: &mut Value, old: &Value) {
         preserve_old_zero_values(self.schemas, self.get(), new, old);
     }
 }

@@ -92,7 +92,7 @@ impl Informers {
     }
 
     /// Returns the shared informer of a resource, if one was started.
-    pub fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
+    pub(crate) fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
         self.all_for_resource(gvr).pop()
     }
 

@@ -55,7 +55,7 @@ impl<'a, T> InformerEvent<'a, T> {
     }
 
     /// Iterates over the old and the new object, where present.
-    pub fn old_and_new(&self) -> impl Iterator<Item = &'a Arc<T>> {
+    pub(crate) fn old_and_new(&self) -> impl Iterator<Item = &'a Arc<T>> {
         self.old.into_iter().chain(self.new)
     }
 }
@@ -86,7 +86,7 @@ impl<T: Object> CacheEntry<T> {
 
     /// Whether this entry comes from a relist at a revision later than `known`. If the caller saw the
     /// object deleted at `known`, its reappearance means that the cluster was restored from a snapshot.
-    pub fn is_listed_after(&self, known: u64) -> bool {
+    pub(crate) fn is_listed_after(&self, known: u64) -> bool {
         self.at > known && self.at > self.object.revision()
     }
 }
@@ -222,7 +222,7 @@ pub struct Subscription {
 
 impl Subscription {
     /// Creates a subscription to another event source. `end` is called once, on drop.
-    pub fn on_drop(end: impl FnOnce() + Send + Sync + 'static) -> Self {
+    pub(crate) fn on_drop(end: impl FnOnce() + Send + Sync + 'static) -> Self {
         Self { end: Some(Box::new(end)) }
     }
 }
@@ -237,7 +237,7 @@ impl Drop for Subscription {
 
 impl<T: Object> Informer<T> {
     /// Creates an informer without a reflector. Tests fill it through [`Sink`].
-    pub fn detached() -> Self {
+    pub(crate) fn detached() -> Self {
         Self::new(false)
     }
 

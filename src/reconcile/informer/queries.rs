@@ -27,12 +27,12 @@ impl<T: Object> Informer<T> {
     }
 
     /// Adds an index, unless it already exists.
-    pub fn add_index(&self, by: &'static IndexBy<T>) {
+    pub(crate) fn add_index(&self, by: &'static IndexBy<T>) {
         self.ensure_index(by.id(), &|| erase(by.0));
     }
 
     /// Returns the objects indexed under `value`, or nothing if the index was never added.
-    pub fn by_index(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
+    pub(crate) fn by_index(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
         typed_list(self.inner.contents.read().lookup(index.id(), value))
     }
 
@@ -59,7 +59,7 @@ impl<T: Object> Informer<T> {
     }
 
     /// Returns the objects with an owner reference to `uid`.
-    pub fn owned_by(&self, uid: &str) -> Vec<Arc<T>> {
+    pub(crate) fn owned_by(&self, uid: &str) -> Vec<Arc<T>> {
         self.index_owners();
         typed_list(self.inner.contents.read().lookup(IndexId::Owners, uid))
     }

@@ -60,11 +60,11 @@ use super::worker::status::Waiting;
 use super::{Host, SharedKubelet};
 use crate::reconcile::{EventType, Object};
 
-pub use manager::Images;
-pub use reference::with_tag;
+pub(crate) use manager::{Images};
+pub(crate) use reference::{with_tag};
 
 /// How long the status shows ErrImagePull before it changes to ImagePullBackOff.
-pub const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
+pub(crate) const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
 
 /// A container's image is not available.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 pub(super) mod addresses;
 pub(super) mod cached;
 mod checks;
-pub mod cleanup;
+pub(crate) mod cleanup;
 mod comeback;
 mod conditions;
 pub(in crate::runtime) mod cri_logs;

@@ -326,7 +326,7 @@ fn divide_rounding_up(value: i64, by: i64) -> String {
 }
 
 /// Replaces `$(NAME)` with its value and `$$` with `$`. Undefined references are left unchanged.
-pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
+pub(crate) fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     for part in expansion::parts(text) {
         out.push_str(part.name.and_then(&lookup).as_deref().unwrap_or(part.text));

@@ -1,12 +1,12 @@
 //! Pod configuration: turns a pod spec into the container specs and files that the engine needs.
 
-pub mod admission;
+pub(crate) mod admission;
 pub(super) mod allocation;
-pub mod config_cache;
-pub mod container_spec;
+pub(crate) mod config_cache;
+pub(crate) mod container_spec;
 pub mod env;
 pub(super) mod env_files;
-pub mod etc_files;
+pub(crate) mod etc_files;
 pub(super) mod expansion;
 pub(super) mod joined;
 pub mod model;
@@ -14,7 +14,7 @@ pub(super) mod nested_mounts;
 pub(super) mod placement;
 pub(super) mod preemption;
 pub mod resources;
-pub mod security;
+pub(crate) mod security;
 pub(super) mod settings;
 pub(super) mod shims;
 pub(super) mod start_error;

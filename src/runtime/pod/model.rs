@@ -47,7 +47,7 @@ impl PodContainer {
     }
 
     /// Returns the `fieldPath` for events about this container.
-    pub fn field_path(&self) -> String {
+    pub(crate) fn field_path(&self) -> String {
         let list = match self.kind {
             ContainerKind::Init | ContainerKind::Sidecar => "initContainers",
             ContainerKind::Regular => "containers",
@@ -138,7 +138,7 @@ impl PodModel {
     }
 
     /// Returns "name_namespace(uid)", the pod's name in upstream's messages.
-    pub fn long_name(&self) -> String {
+    pub(crate) fn long_name(&self) -> String {
         let pod = &self.pod;
         format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid())
     }
@@ -161,7 +161,7 @@ impl PodModel {
     }
 
     /// Whether the pod uses the host's network.
-    pub fn host_network(&self) -> bool {
+    pub(crate) fn host_network(&self) -> bool {
         self.spec().host_network == Some(true)
     }
 
@@ -172,7 +172,7 @@ impl PodModel {
     }
 
     /// Returns `spec.restartPolicy`, which defaults to Always.
-    pub fn restart_policy(&self) -> &str {
+    pub(crate) fn restart_policy(&self) -> &str {
         self.spec().restart_policy.as_deref().unwrap_or("Always")
     }
 
@@ -205,7 +205,7 @@ impl PodModel {
     }
 
     /// Returns the termination grace period in seconds.
-    pub fn grace_seconds(&self) -> i64 {
+    pub(crate) fn grace_seconds(&self) -> i64 {
         let metadata = &self.pod.metadata;
         metadata
             .deletion_timestamp
@@ -216,7 +216,7 @@ impl PodModel {
     }
 
     /// Returns a container's status as last stored in the API.
-    pub fn old_status(&self, name: &str) -> Option<&core::ContainerStatus> {
+    pub(crate) fn old_status(&self, name: &str) -> Option<&core::ContainerStatus> {
         let status = self.pod.status.as_ref()?;
         [
             &status.container_statuses,
@@ -230,12 +230,12 @@ impl PodModel {
     }
 
     /// Whether the status in the API shows that this container was created.
-    pub fn was_created(&self, name: &str) -> bool {
+    pub(crate) fn was_created(&self, name: &str) -> bool {
         self.old_status(name).is_some_and(|old| old.container_id.is_some())
     }
 
     /// Whether the pod's phase in the API is Succeeded or Failed.
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
         matches!(phase, Some("Succeeded" | "Failed"))
     }

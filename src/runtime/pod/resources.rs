@@ -34,7 +34,7 @@ pub(in crate::runtime) const ENGINE_MEMORY_MIN: i64 = 6 << 20;
 pub(in crate::runtime) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Parses one entry of a resource list. The API server stores only valid quantities.
-pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
+pub(crate) fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
@@ -50,7 +50,7 @@ fn limit(resources: Option<&core::ResourceRequirements>, name: &str) -> Option<i
 }
 
 /// A pod's quality-of-service class.
-pub fn qos(model: &PodModel) -> &'static str {
+pub(crate) fn qos(model: &PodModel) -> &'static str {
     qos_class(&model.pod)
 }
 
@@ -123,7 +123,7 @@ impl ContainerResources {
 
 /// Returns a container's cgroup settings on this machine. A memory limit is raised to Docker's minimum;
 /// the kubelet lowers it once the container runs.
-pub fn container_cgroup_settings(
+pub(crate) fn container_cgroup_settings(
     model: &PodModel,
     unit: &PodContainer,
     machine: &Machine,

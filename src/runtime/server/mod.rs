@@ -9,12 +9,12 @@
 //! also need the original request for their upgrade, which `interfaces::service_routes` does not carry.
 
 mod configz;
-pub mod listener;
-pub mod logs;
+pub(crate) mod listener;
+pub(crate) mod logs;
 mod node_logs;
 mod query;
 mod running_pods;
-pub mod streaming;
+pub(crate) mod streaming;
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::encoding::percent;
 
-pub use query::Query;
+pub(crate) use query::{Query};
 
 /// The kubelet API for an API server in the same process.
 pub struct LocalNode {

@@ -66,7 +66,7 @@ impl Cgroups {
     }
 
     /// Returns the container's current usage, or `None` if its cgroup no longer exists.
-    pub fn usage(&self) -> Option<Usage> {
+    pub(crate) fn usage(&self) -> Option<Usage> {
         let (memory, cpu_nanos, used, pids, prefix) = match self {
             Self::V1 { cpu, memory, pids } => (
                 memory,

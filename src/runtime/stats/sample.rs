@@ -19,7 +19,7 @@ use crate::runtime::SharedHost;
 use crate::runtime::engine::State;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 
-pub use super::history::{ContainerStats, Sample, SampleWithCpuRates, Sampler};
+pub(crate) use super::history::{ContainerStats, Sample, SampleWithCpuRates, Sampler};
 
 /// Maximum number of containers that are measured concurrently.
 const CONCURRENT_MEASUREMENTS_MAX: usize = 8;
@@ -126,7 +126,7 @@ impl Sampler {
     }
 
     /// Returns a sample with CPU rates. Takes about a second if there is no recent baseline.
-    pub async fn sample_with_rates(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
+    pub(crate) async fn sample_with_rates(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
         let mut history = self.history.lock().await;
         let now = host.clock.monotonic();
         let is_fresh = |rated: &&Arc<SampleWithCpuRates>| now < rated.sample.moment + WINDOW_MIN;

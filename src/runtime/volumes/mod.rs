@@ -9,7 +9,7 @@
 pub mod atomic;
 pub(super) mod attachment;
 mod builtin;
-pub mod content;
+pub(crate) mod content;
 pub(crate) mod copies;
 pub(crate) mod credentials;
 mod data_checks;

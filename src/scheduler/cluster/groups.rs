@@ -158,7 +158,7 @@ impl Groups {
     }
 
     /// Evicts the pod counts that depend on a namespace selector. Called when namespace labels change.
-    pub fn forget_selected_namespaces(&mut self) {
+    pub(crate) fn forget_selected_namespaces(&mut self) {
         let stale: Vec<usize> = (0..self.groups.len())
             .filter(|&id| {
                 self.groups[id].as_ref().is_some_and(PodSelectorGroup::has_namespace_selector)

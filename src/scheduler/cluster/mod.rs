@@ -6,14 +6,14 @@
 
 pub(crate) mod assigned;
 pub(crate) mod domain_counts;
-pub mod groups;
-pub mod nominated;
+pub(crate) mod groups;
+pub(crate) mod nominated;
 mod pod_index;
-pub mod podset;
-pub mod table;
-pub mod terms;
-pub mod topology;
-pub mod workloads;
+pub(crate) mod podset;
+pub(crate) mod table;
+pub(crate) mod terms;
+pub(crate) mod topology;
+pub(crate) mod workloads;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     /// Whether a pod is being deleted because it was preempted.
-    pub fn is_preemption_victim(&self, pod: &PodInfo) -> bool {
+    pub(crate) fn is_preemption_victim(&self, pod: &PodInfo) -> bool {
         self.doomed.contains(&pod.uid) || (pod.terminating && pod.was_preempted())
     }
 }

@@ -51,7 +51,7 @@ impl Nominator {
     }
 
     /// The other pods nominated for `node` whose priority is at least that of `pod`.
-    pub fn with_priority_at_least(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
+    pub(crate) fn with_priority_at_least(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
         let ahead = |other: &&Arc<PodInfo>| other.priority >= pod.priority && other.uid != pod.uid;
         self.on(node).iter().filter(ahead).cloned().collect()
     }

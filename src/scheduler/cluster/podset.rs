@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::object::selector::{Operator, Requirement, Selector};
-pub use crate::scheduler::affinity::{PodSet, selector_of};
+pub(crate) use crate::scheduler::affinity::{PodSet, selector_of};
 use crate::scheduler::pod::PodInfo;
 
 /// The labels of each namespace, by its name.

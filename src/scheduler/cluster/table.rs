@@ -124,17 +124,17 @@ impl<'a> NodeRow<'a> {
     }
 
     /// The requested CPU (millicores) and memory (bytes) for scoring, with defaults for missing requests.
-    pub fn non_zero_requested(&self) -> (i64, i64) {
+    pub(crate) fn non_zero_requested(&self) -> (i64, i64) {
         (self.table.non_zero_requested[0][self.index], self.table.non_zero_requested[1][self.index])
     }
 
     /// The allocatable number of pods.
-    pub fn pods_max(&self) -> i64 {
+    pub(crate) fn pods_max(&self) -> i64 {
         self.table.pods_max[self.index]
     }
 
     /// The number of bound and assumed pods.
-    pub fn pod_count(&self) -> i64 {
+    pub(crate) fn pod_count(&self) -> i64 {
         self.table.pods[self.index]
     }
 
@@ -181,7 +181,7 @@ impl NodeTable {
     }
 
     /// The exclusive upper bound of node indexes.
-    pub fn rows_end(&self) -> usize {
+    pub(crate) fn rows_end(&self) -> usize {
         self.details.len()
     }
 
@@ -260,7 +260,7 @@ impl NodeTable {
     }
 
     /// Removes a node. Its pods stay in the table until they are deleted.
-    pub fn remove_node(&mut self, name: &str) {
+    pub(crate) fn remove_node(&mut self, name: &str) {
         let Some(row) = self.names.get(name).copied() else { return };
         let before = self.details[row].node.take();
         self.set_images(row, before.as_deref(), None);
@@ -353,7 +353,7 @@ impl NodeTable {
 
     /// Replaces a cached pod with a version that has the same requests, labels, priority and deletion
     /// state.
-    pub fn update_pod(&mut self, info: Arc<PodInfo>) {
+    pub(crate) fn update_pod(&mut self, info: Arc<PodInfo>) {
         self.replace_pod(AssignedPod::new(info));
     }
 
@@ -411,7 +411,7 @@ impl NodeTable {
 
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests, claims and host ports on a node, without changing
     /// its generation. Called directly only for dry runs that are reverted at once.
-    pub fn adjust_requested(&mut self, row: usize, info: &PodInfo, sign: i64) {
+    pub(crate) fn adjust_requested(&mut self, row: usize, info: &PodInfo, sign: i64) {
         for (resource, amount) in &info.requests {
             match COLUMNS.iter().position(|name| name == resource) {
                 Some(column) => self.requested[column][row] += sign * amount,
@@ -443,7 +443,7 @@ impl NodeTable {
     }
 
     /// Returns the index of a topology key, valid for the current scheduling cycle.
-    pub fn topology_key(&mut self, key: &str) -> usize {
+    pub(crate) fn topology_key(&mut self, key: &str) -> usize {
         if let Some(found) = self.topology.find(key) {
             return found;
         }
@@ -458,12 +458,12 @@ impl NodeTable {
     }
 
     /// The topology domains of all nodes.
-    pub fn topology(&self) -> &Topology {
+    pub(crate) fn topology(&self) -> &Topology {
         &self.topology
     }
 
     /// Starts a scheduling cycle, which may invalidate topology key indexes.
-    pub fn begin_decision(&mut self) {
+    pub(crate) fn begin_decision(&mut self) {
         self.topology.trim();
     }
 }

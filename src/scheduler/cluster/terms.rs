@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use super::domain_counts::{DomainCounts, SumCache};
 use super::podset::{NamespaceLabels, SetIndex};
 use super::table::NodeTable;
-pub use crate::scheduler::affinity::{Affinity, Term};
+pub(crate) use crate::scheduler::affinity::{Affinity, Term};
 use crate::scheduler::pod::PodInfo;
 use crate::scheduler::sparse::shrink_if_sparse;
 
@@ -119,7 +119,7 @@ impl Terms {
 
     /// Returns the affinity terms of assigned pods that select `pod`: either the terms that filter nodes
     /// or those that score them.
-    pub fn terms_selecting_pod(
+    pub(crate) fn terms_selecting_pod(
         &self,
         pod: &PodInfo,
         effect: Effect,

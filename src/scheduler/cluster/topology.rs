@@ -112,7 +112,7 @@ impl Topology {
     }
 
     /// The exclusive upper bound of the topology domain ids for a topology key.
-    pub fn domains(&self, key: usize) -> usize {
+    pub(crate) fn domains(&self, key: usize) -> usize {
         self.columns[key].nodes.len()
     }
 

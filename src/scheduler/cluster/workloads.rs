@@ -56,7 +56,7 @@ impl Workloads {
     }
 
     /// Sets the selector of a pod controller; `None` removes it.
-    pub fn set_owner(
+    pub(crate) fn set_owner(
         &mut self,
         kind: &str,
         namespace: &str,
@@ -74,7 +74,7 @@ impl Workloads {
     /// Returns the selector for default topology spreading, which combines the selectors of the pod's
     /// Services and its controller (upstream's `DefaultSelector`). It matches everything if there are
     /// none.
-    pub fn selector_for(&self, pod: &PodInfo) -> Selector {
+    pub(crate) fn selector_for(&self, pod: &PodInfo) -> Selector {
         let mut labels = BTreeMap::new();
         // Services select within their own namespace, so namespace labels are irrelevant.
         let namespaces = NamespaceLabels::new();
@@ -129,7 +129,7 @@ impl Budget {
 
     /// Whether preempting `pod` counts against this PodDisruptionBudget. As in upstream's preemption, an
     /// empty selector matches no pod.
-    pub fn applies_to_pod(&self, pod: &PodInfo) -> bool {
+    pub(crate) fn applies_to_pod(&self, pod: &PodInfo) -> bool {
         self.applies_to_replica(pod, &pod.key.1)
     }
 

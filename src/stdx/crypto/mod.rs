@@ -4,7 +4,7 @@
 //! the formats of private keys, and `generate` makes those of pod certificates. The cluster's CAs
 //! and certificates are in `certificates`.
 
-pub mod aead;
+pub(crate) mod aead;
 pub(crate) mod generate;
 pub(crate) mod keys;
 pub(crate) mod p521;

@@ -122,7 +122,7 @@ pub async fn handshake(
 
 /// Drives an HTTP connection to completion. Once `stop` is cancelled, it finishes in-flight requests and
 /// closes.
-pub async fn serve_until_shutdown<C: GracefulConnection>(
+pub(crate) async fn serve_until_shutdown<C: GracefulConnection>(
     connection: C,
     stop: &CancellationToken,
 ) -> Result<(), C::Error> {

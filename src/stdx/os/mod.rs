@@ -14,7 +14,7 @@
 pub(crate) mod confidential;
 pub(crate) mod confined;
 pub(crate) mod descriptors;
-pub mod files;
+pub(crate) mod files;
 pub(crate) mod memory;
 pub(crate) mod mounts;
 pub(crate) mod program;

@@ -14,7 +14,7 @@
 //! | `thread_safety` | proves `Send` and `Sync` once, to shorten the build |
 
 pub(crate) mod background_job;
-pub mod backoff;
+pub(crate) mod backoff;
 pub(crate) mod blocking;
 pub(crate) mod data_plane;
 pub(crate) mod retry;
@@ -48,7 +48,7 @@ pub enum Policy {
 }
 
 /// The restart policy, with backoff, that suits most long-running tasks.
-pub const RESTART: Policy =
+pub(crate) const RESTART: Policy =
     Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(30)));
 
 /// The restart backoff is reset after a task has run for this long.

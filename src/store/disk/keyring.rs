@@ -57,7 +57,7 @@ pub struct Encryption {
 
 impl Encryption {
     /// Returns whether every row is encrypted with the newest key.
-    pub fn is_rotation_complete(&self) -> bool {
+    pub(crate) fn is_rotation_complete(&self) -> bool {
         self.old_keys.is_empty() && !self.clear_rows
     }
 }

@@ -67,12 +67,12 @@ impl Graph {
     }
 
     /// Returns whether the pod is bound to `node`.
-    pub fn has_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
+    pub(crate) fn has_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.names_node(node, "pods", "", namespace, name)
     }
 
     /// Returns whether a pod on `node` refers to this object.
-    pub fn needs(&self, node: &str, kind: ReferenceKind, namespace: &str, name: &str) -> bool {
+    pub(crate) fn needs(&self, node: &str, kind: ReferenceKind, namespace: &str, name: &str) -> bool {
         let key = (kind, name.to_owned());
         // The name of an ephemeral volume's claim is derived, so the pod does not contain it.
         let text = if kind == ReferenceKind::Claim { "" } else { name };
@@ -136,7 +136,7 @@ impl Graph {
     }
 
     /// Returns whether a pod on `node` uses the claim that the PersistentVolume is bound to.
-    pub fn needs_volume(&self, node: &str, name: &str) -> bool {
+    pub(crate) fn needs_volume(&self, node: &str, name: &str) -> bool {
         let volume = self.objects.get("persistentvolumes", "", "", name);
         volume.is_some_and(|volume| {
             let namespace = meta::text(&volume, &["spec", "claimRef", "namespace"]);
@@ -180,7 +180,7 @@ impl Graph {
     }
 
     /// Returns whether the object exists and its `spec.nodeName` is `node`.
-    pub fn names_node(
+    pub(crate) fn names_node(
         &self,
         node: &str,
         resource: &str,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-pub use self::graph::{Graph, ReferenceKind, references};
+pub(crate) use self::graph::{Graph, ReferenceKind, references};
 use super::rbac::rule::Rule;
 use super::{Authorizer, Decision};
 use crate::api::context::Attributes;
@@ -22,7 +22,7 @@ use crate::object::well_known::{NODE_LEASE_NAMESPACE, NODE_USER_PREFIX, NODES_GR
 /// The group of all nodes.
 pub const NODES: &str = NODES_GROUP;
 /// The prefix of a node's user name.
-pub const NODE_PREFIX: &str = NODE_USER_PREFIX;
+pub(crate) const NODE_PREFIX: &str = NODE_USER_PREFIX;
 /// The resources that a node may access if one of its pods refers to them.
 const REFERENCED_RESOURCES: [&str; 6] = [
     "configmaps",

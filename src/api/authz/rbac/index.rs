@@ -223,7 +223,7 @@ pub struct Index {
 
 impl Index {
     /// The grants that a user has in a namespace ("" for cluster scope), cluster-wide ones first.
-    pub fn grants<'a>(
+    pub(crate) fn grants<'a>(
         &'a self,
         user: &'a User,
         namespace: &str,

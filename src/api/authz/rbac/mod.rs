@@ -1,9 +1,9 @@
 //! The RBAC authorizer. Permissions are additive: it allows or has no opinion, and never denies.
 
-pub mod aggregation;
-pub mod escalation;
-pub mod index;
-pub mod rule;
+pub(crate) mod aggregation;
+pub(crate) mod escalation;
+pub(crate) mod index;
+pub(crate) mod rule;
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ impl Rbac {
     }
 
     /// Returns all rules that a user has in a namespace, and the errors from resolving roles.
-    pub fn rules_for(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
+    pub(crate) fn rules_for(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         let mut rules = Vec::new();
         let mut errors = Vec::new();
         let mut listed = std::collections::HashSet::new();

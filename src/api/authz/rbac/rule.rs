@@ -84,7 +84,7 @@ fn url_matches(pattern: &str, path: &str) -> bool {
 
 impl Rule {
     /// Whether the rule allows a request.
-    pub fn allows(&self, attrs: &Attributes) -> bool {
+    pub(crate) fn allows(&self, attrs: &Attributes) -> bool {
         if !has_or_star(&self.verbs, &attrs.verb) {
             return false;
         }

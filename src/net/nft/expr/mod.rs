@@ -119,7 +119,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Loads the source address.
-    pub fn source_address(&mut self, to: u32) -> &mut Self {
+    pub(crate) fn source_address(&mut self, to: u32) -> &mut Self {
         match self.family {
             Family::V4 => self.load_payload(1, 12, 4, to),
             Family::V6 => self.load_payload(1, 8, 16, to),
@@ -127,7 +127,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Loads the destination address.
-    pub fn destination_address(&mut self, to: u32) -> &mut Self {
+    pub(crate) fn destination_address(&mut self, to: u32) -> &mut Self {
         match self.family {
             Family::V4 => self.load_payload(1, 16, 4, to),
             Family::V6 => self.load_payload(1, 24, 16, to),
@@ -140,7 +140,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Loads the destination port.
-    pub fn destination_port(&mut self, to: u32) -> &mut Self {
+    pub(crate) fn destination_port(&mut self, to: u32) -> &mut Self {
         self.load_payload(2, 2, 2, to)
     }
 
@@ -150,7 +150,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Loads a constant into a register.
-    pub fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
+    pub(crate) fn constant(&mut self, bytes: &[u8], to: u32) -> &mut Self {
         self.push_expression("immediate", |data| {
             data.be32(1, to).nest(2, |value| {
                 value.attr(1, bytes);
@@ -275,17 +275,17 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the input interface name starts with `prefix`.
-    pub fn from_link(&mut self, prefix: &str) -> &mut Self {
+    pub(crate) fn from_link(&mut self, prefix: &str) -> &mut Self {
         self.load_meta(6, 1).compare(1, 0, prefix.as_bytes())
     }
 
     /// Matches if the output interface name starts with `prefix`.
-    pub fn to_link(&mut self, prefix: &str) -> &mut Self {
+    pub(crate) fn to_link(&mut self, prefix: &str) -> &mut Self {
         self.load_meta(7, 1).compare(1, 0, prefix.as_bytes())
     }
 
     /// Matches if the output interface name does not start with `prefix`.
-    pub fn not_to_link(&mut self, prefix: &str) -> &mut Self {
+    pub(crate) fn not_to_link(&mut self, prefix: &str) -> &mut Self {
         self.load_meta(7, 1).compare(1, 1, prefix.as_bytes())
     }
 
@@ -296,7 +296,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the destination is a local address, or is not if `local` is false.
-    pub fn destination_is_local(&mut self, local: bool) -> &mut Self {
+    pub(crate) fn destination_is_local(&mut self, local: bool) -> &mut Self {
         self.push_expression("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 2);
         })
@@ -320,7 +320,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the source is a local address.
-    pub fn source_is_local(&mut self) -> &mut Self {
+    pub(crate) fn source_is_local(&mut self) -> &mut Self {
         self.push_expression("fib", |data| {
             data.be32(1, 1).be32(2, 3).be32(3, 1);
         })
@@ -328,7 +328,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the packet belongs to a local socket, as its sender or its receiver.
-    pub fn has_local_socket(&mut self) -> &mut Self {
+    pub(crate) fn has_local_socket(&mut self) -> &mut Self {
         const TRANSPARENT: u32 = 0;
         const LESS_OR_EQUAL: u32 = 3;
         // The expression ends the rule if there is no socket. nft needs a comparison, which always holds.
@@ -339,7 +339,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Sets a bit in the conntrack mark. Overwrites the register `scratch`.
-    pub fn mark_connection(&mut self, bit: u32, scratch: u32) -> &mut Self {
+    pub(crate) fn mark_connection(&mut self, bit: u32, scratch: u32) -> &mut Self {
         const MARK: u32 = 3;
         self.push_expression("ct", |data| {
             data.be32(2, MARK).be32(1, scratch);
@@ -377,7 +377,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the connection was DNATed.
-    pub fn destination_was_translated(&mut self) -> &mut Self {
+    pub(crate) fn destination_was_translated(&mut self) -> &mut Self {
         const STATUS: u32 = 2;
         const IPS_DST_NAT: u32 = 1 << 5;
         self.push_expression("ct", |data| {
@@ -388,7 +388,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches ICMP messages of this type.
-    pub fn icmp_type(&mut self, number: u8) -> &mut Self {
+    pub(crate) fn icmp_type(&mut self, number: u8) -> &mut Self {
         self.icmp_types(number, number)
     }
 
@@ -457,12 +457,12 @@ impl<'a> Expr<'a> {
     }
 
     /// Looks up register `key` in the named verdict map and applies the verdict.
-    pub fn dispatch(&mut self, map: &str, key: u32) -> &mut Self {
+    pub(crate) fn dispatch(&mut self, map: &str, key: u32) -> &mut Self {
         self.find(map, key, 0)
     }
 
     /// Inserts an entry into a dynamic map or refreshes its timeout. Ends the rule if the map is full.
-    pub fn update_map(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
+    pub(crate) fn update_map(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
         self.push_expression("dynset", |data| {
             data.text(1, map).be32(3, 1).be32(4, key).be32(5, value);
             data.attr(6, &milliseconds.to_be_bytes());
@@ -470,14 +470,14 @@ impl<'a> Expr<'a> {
     }
 
     /// Deletes a key from a dynamic map. The kernel requires a value register but ignores it.
-    pub fn delete_from_map(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
+    pub(crate) fn delete_from_map(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
         self.push_expression("dynset", |data| {
             data.text(1, map).be32(3, 2).be32(4, key).be32(5, value);
         })
     }
 
     /// DNATs to the address and port held in two registers.
-    pub fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
+    pub(crate) fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
         let family = family_number(self.family);
         self.push_expression("nat", |data| {
             data.be32(1, 1).be32(2, u32::from(family));
@@ -502,7 +502,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Masquerades the source address, with fully randomized source ports.
-    pub fn masquerade(&mut self) -> &mut Self {
+    pub(crate) fn masquerade(&mut self) -> &mut Self {
         const RANDOM_FULLY: u32 = 1 << 4;
         self.push_expression("masq", |data| {
             data.be32(1, RANDOM_FULLY);
@@ -510,7 +510,7 @@ impl<'a> Expr<'a> {
     }
 
     /// Rejects with ICMP port unreachable, which clients report as "connection refused".
-    pub fn reject(&mut self) -> &mut Self {
+    pub(crate) fn reject(&mut self) -> &mut Self {
         let port_unreachable = match self.family {
             Family::V4 => 3,
             Family::V6 => 4,

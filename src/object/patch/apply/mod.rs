@@ -16,7 +16,7 @@ use crate::object::{Gvk, Map, Status, Value, meta, numbers, time};
 use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
 /// The annotation in which client-side apply stores the last applied configuration.
-pub const LAST_APPLIED: &str = annotation::LAST_APPLIED;
+pub(crate) const LAST_APPLIED: &str = annotation::LAST_APPLIED;
 
 /// The limit of the fields and managers that a 409 lists.
 const CONFLICT_BYTES_MAX: usize = 1024 * 1024;
@@ -138,7 +138,7 @@ pub fn apply(
 
 /// Records the fields changed by a create, update or patch in the `managedFields` of `new`. `live` is
 /// `None` for a create. A no-op leaves all entries untouched.
-pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
+pub(crate) fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
     let may_set = writer.subresource.is_empty();
     let is_reset = may_set && managed::is_reset(new);
     let stored = live.and_then(|live| meta::at(live, &MANAGED_FIELDS));

@@ -205,7 +205,7 @@ pub fn value(mut value: Value, root: Root, validation: Validation) -> Result<Dec
 
 /// Parses a stored object that exceeds the request body depth limit. Other parsers reject such an object,
 /// but users must still be able to repair or delete it.
-pub fn deep_json(text: &[u8]) -> Result<Value, String> {
+pub(crate) fn deep_json(text: &[u8]) -> Result<Value, String> {
     let node = scan::json_with_max_depth(text, STORED_DEPTH_MAX).map_err(Error::from);
     node.and_then(to_untyped_value).map_err(|error| error.to_string())
 }
@@ -220,7 +220,7 @@ pub fn depth(value: &Value) -> usize {
 }
 
 /// Returns Go's name for the JSON type of `value`, as used in unmarshal errors.
-pub fn json_type_name(value: &Value) -> &'static str {
+pub(crate) fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

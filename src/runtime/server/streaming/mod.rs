@@ -9,13 +9,13 @@
 
 pub(super) mod commands;
 pub(in crate::runtime) mod first_attach;
-pub mod forward;
+pub(crate) mod forward;
 pub mod netns;
 mod read_ahead;
-pub mod remote;
-pub mod session;
+pub(crate) mod remote;
+pub(crate) mod session;
 pub mod upgrade;
-pub mod websocket;
+pub(crate) mod websocket;
 
 use std::sync::Arc;
 

@@ -36,7 +36,7 @@ const UNSENT_CHUNKS_MAX: usize = 32;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for the peer to close after our last frame. Its data is read and discarded meanwhile,
 /// because closing a socket with unread data resets it and can lose our last frames.
-pub const LINGER: Duration = Duration::from_secs(5);
+pub(crate) const LINGER: Duration = Duration::from_secs(5);
 
 /// The role of this end of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,7 +223,7 @@ impl Stream {
     }
 
     /// Rejects an incoming stream with `REFUSED_STREAM`.
-    pub fn refuse(mut self) {
+    pub(crate) fn refuse(mut self) {
         self.sender.send_reset(Reset::Refused);
     }
 }
