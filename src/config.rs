@@ -43,14 +43,14 @@ use clap::ValueEnum;
 use crate::net::options::{IpvsScheduler, NetworkOptions};
 
 pub(crate) use agent::AgentOptions;
-pub(crate) use etcd::{EtcdListen};
+pub(crate) use etcd::EtcdListen;
 pub(crate) use file::{
     BACKUP_SCHEDULE_KEYS, files, read_entries, read_entries_with_text, read_values,
 };
 pub(crate) use flags::{Flags, cluster_domain, is_dual_stack};
 pub(crate) use k3s::arguments::K3sFlags;
 pub(crate) use keys::merge_keys;
-pub(crate) use paths::{LocalPaths};
+pub(crate) use paths::LocalPaths;
 pub(crate) use paths::{admin_kubeconfig_path, snapshot_passphrase_path};
 pub(crate) use server::ServerOptions;
 pub(crate) use shown::shown_flags;
@@ -69,7 +69,7 @@ pub(crate) const DEFAULT_CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Human-readable text.
     #[default]
     Text,
@@ -79,7 +79,7 @@ pub enum LogFormat {
 
 /// The implementation of the Service proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum ProxyMode {
+pub(crate) enum ProxyMode {
     /// nftables verdict and NAT maps.
     #[default]
     Nftables,

@@ -298,7 +298,7 @@ pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
     }
 }
 
-pub(crate) use crate::object::time::{human_duration};
+pub(crate) use crate::object::time::human_duration;
 
 #[cfg(test)]
 mod tests {

@@ -47,7 +47,7 @@ impl std::fmt::Debug for Identity {
 
 /// The leaf certificates of a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaf {
+pub(crate) enum Leaf {
     /// The API server's serving certificate.
     Server,
     /// The API server's client certificate for kubelets.

@@ -48,13 +48,13 @@ use tokio::sync::watch;
 pub use crate::object::csr::common_name;
 pub(crate) use crate::stdx::crypto::keys::{self, read_key_pair};
 pub(crate) use files::{make_dir, read as read_secret, write as write_secret};
-pub use kubeconfig::{write as write_kubeconfig};
-pub(crate) use kubeconfig::{Kubeconfig};
-pub use leaf::{Identity};
-pub(crate) use leaf::{Leaf};
+pub(crate) use kubeconfig::Kubeconfig;
+pub use kubeconfig::write as write_kubeconfig;
+pub use leaf::Identity;
+pub(crate) use leaf::Leaf;
 pub use shared::Shared;
+pub(crate) use tls::ByProtocol;
 pub use tls::{ClientTlsOptions, SwapCertificate, client_config, provider, server_config};
-pub(crate) use tls::{ByProtocol};
 
 use self::replacement::Trust;
 use crate::stdx::clock::SharedClock;
@@ -219,7 +219,7 @@ fn ca_params(common_name: &str, now: jiff::Timestamp) -> CertificateParams {
 }
 
 /// The keys and certificates of one master.
-pub struct Pki {
+pub(crate) struct Pki {
     options: Options,
     clock: SharedClock,
     ca: Authority,

@@ -89,14 +89,14 @@ use k8s_openapi::api::core::v1::ReplicationController;
 
 pub(crate) use certificates::serving as kubelet_serving;
 pub(crate) use certificates::{IDENTITY_KEY, Sign};
-pub(crate) use context::{ClientFor};
+pub(crate) use context::ClientFor;
 pub use context::ManagerContext;
-pub use discovery::{ServedKind};
-pub(crate) use discovery::{Kinds};
+pub(crate) use discovery::Kinds;
+pub use discovery::ServedKind;
 pub use kubernetes_service::ApiServers;
 pub use node_ipam::PodCidrPool;
 pub(crate) use node_ipam::{DEFAULT_NODE_PREFIX_LENGTH, DEFAULT_NODE_PREFIX_LENGTH_IPV6};
-pub(crate) use options::{ControllerOptions};
+pub(crate) use options::ControllerOptions;
 pub use registration::Entry;
 
 use autoscaler::AutoscalerController;

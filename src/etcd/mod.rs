@@ -51,7 +51,7 @@ use tokio::sync::watch as latest;
 use tokio_util::sync::CancellationToken;
 
 pub use codec::Prost;
-pub use listen::{Listener};
+pub use listen::Listener;
 pub(crate) use listen::{ClientVerifier, Tls};
 
 use crate::stdx::tasks::Tasks;

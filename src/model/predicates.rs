@@ -17,7 +17,7 @@ use crate::object::quantity::Quantity;
 use crate::object::quota::Amounts as Quantities;
 
 /// Amounts by resource name: millicores for CPU, whole units otherwise.
-pub type Amounts = BTreeMap<String, i64>;
+pub(crate) type Amounts = BTreeMap<String, i64>;
 
 /// Converts a quantity to millicores for CPU and to whole units otherwise.
 pub(crate) fn amount(resource: &str, quantity: &ApiQuantity) -> i64 {

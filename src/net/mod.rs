@@ -97,8 +97,8 @@ pub(crate) mod service_sync;
 mod upkeep;
 
 pub(crate) use config::DNS_SERVER_PORT;
-pub use config::{IpStack, NetworkConfig};
 pub(crate) use config::{DNS_PORT, RESOLV_CONF};
+pub use config::{IpStack, NetworkConfig};
 
 use std::net::IpAddr;
 use std::sync::Arc;

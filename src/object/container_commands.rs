@@ -54,7 +54,7 @@ impl Archive {
 
 /// What a container has at a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PathKind {
+pub enum PathKind {
     Missing,
     File,
     Directory,

@@ -132,7 +132,7 @@ impl std::fmt::Display for Health {
 /// The settings of a health check that an image or a Compose file gives. Times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct HealthTimes {
+pub struct HealthTimes {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

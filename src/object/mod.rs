@@ -75,6 +75,6 @@ pub type Value = serde_json::Value;
 /// A JSON object.
 pub type Map = serde_json::Map<String, Value>;
 
-pub use gvk::{Gvr};
+pub use gvk::Gvr;
 pub(crate) use gvk::{GroupKind, GroupVersion, Gvk};
 pub use status::Status;

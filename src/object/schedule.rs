@@ -52,7 +52,7 @@ enum ScheduleKind {
 
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     times: ScheduleKind,
     /// The zone from a `TZ=` prefix, which upstream still honours in existing objects.
     zone: Option<TimeZone>,

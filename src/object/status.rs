@@ -382,7 +382,10 @@ impl FieldError {
     }
 
     /// The value is invalid and is omitted from the message (upstream's `OmitValueType`).
-    pub(crate) fn invalid_omitting_value(field: impl Into<String>, detail: impl Into<String>) -> Self {
+    pub(crate) fn invalid_omitting_value(
+        field: impl Into<String>,
+        detail: impl Into<String>,
+    ) -> Self {
         Self::new(ErrorType::InvalidOmittingValue, field, Value::Null, detail)
     }
 

@@ -1,6 +1,6 @@
 //! `clusterd ctl`: sets up logging and runs the client.
 
-pub(crate) use crate::cli::ctl::{Ctl};
+pub(crate) use crate::cli::ctl::Ctl;
 use crate::cli::process::log_output::start_logging;
 use crate::config::LogFormat;
 

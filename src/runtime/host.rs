@@ -94,7 +94,13 @@ impl Host {
     }
 
     /// Records an event about a pod.
-    pub(crate) fn pod_event(&self, model: &PodModel, kind: EventType, reason: &str, message: String) {
+    pub(crate) fn pod_event(
+        &self,
+        model: &PodModel,
+        kind: EventType,
+        reason: &str,
+        message: String,
+    ) {
         self.recorder.event(&pod_object_reference(model, None), kind, reason, message);
     }
 

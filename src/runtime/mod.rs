@@ -57,8 +57,8 @@ pub(crate) mod worker;
 mod tests;
 
 pub use config::{Machine, NodeConfig};
-pub use host::{Host};
-pub(crate) use host::{SharedHost};
+pub use host::Host;
+pub(crate) use host::SharedHost;
 pub use kubelet::Node;
 pub(in crate::runtime) use kubelet::{Kubelet, SharedKubelet};
 pub(in crate::runtime) use spans::{orphan_span, pod_span};

@@ -135,7 +135,10 @@ pub trait Plugin: Send + Sync {
 
 /// A QueueingHint for filters that read only the Node object: whether the node passes the filter now and
 /// did not before the event.
-pub(crate) fn node_became_feasible(event: &ClusterEvent<'_>, accepted: impl Fn(&Node) -> bool) -> bool {
+pub(crate) fn node_became_feasible(
+    event: &ClusterEvent<'_>,
+    accepted: impl Fn(&Node) -> bool,
+) -> bool {
     match event {
         ClusterEvent::Node { old, new: Some(new) } => accepted(new) && !old.is_some_and(&accepted),
         _ => false,

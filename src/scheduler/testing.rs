@@ -144,7 +144,7 @@ impl LiveScheduler {
 }
 
 /// A scheduler cache with the default plugins.
-pub struct SchedulerFixture {
+pub(crate) struct SchedulerFixture {
     pub cluster: Cluster,
     plugins: Vec<Box<dyn Plugin>>,
 }

@@ -91,7 +91,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::thread_safety::prove_send_and_sync;
 
-pub use condition::{Relation};
+pub use condition::Relation;
 pub(crate) use condition::{Field, Nested};
 pub use config::Config;
 pub(crate) use disk::keyring::{Encryption, encryption_of};
@@ -99,21 +99,25 @@ pub(crate) use disk::lock::lock_data_dir;
 pub(crate) use disk::space::Room;
 pub use error::Error;
 pub(crate) use lease::{Lease, LeaseOp};
-pub use members::{Progress};
+pub use members::Progress;
 pub(crate) use members::{Consistency, Members};
-pub(crate) use raft::storage::{Position};
-pub(crate) use recovery::corruption::{quarantine};
-pub use recovery::export::{Import};
-pub(crate) use recovery::export::{Export};
-pub(crate) use recovery::quorum_loss::{force_new_cluster, last_flushed_position, last_log_position, recover_without_log};
-pub use shared::{Stats};
+pub(crate) use raft::storage::Position;
+pub(crate) use recovery::corruption::quarantine;
+pub(crate) use recovery::export::Export;
+pub use recovery::export::Import;
+pub(crate) use recovery::quorum_loss::{
+    force_new_cluster, last_flushed_position, last_log_position, recover_without_log,
+};
+pub use shared::Stats;
 pub(crate) use shared::{Alarm, Leadership};
 pub(crate) use stored::StoredEntry;
 pub use transport::Transport;
 pub use txn::{Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Txn};
-pub(crate) use txn::{KEY_BYTES_MAX, Slot, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TxnReply, VALUE_BYTES_MAX};
-pub(crate) use view::{View};
-pub(crate) use watcher::{Watcher};
+pub(crate) use txn::{
+    KEY_BYTES_MAX, Slot, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TxnReply, VALUE_BYTES_MAX,
+};
+pub(crate) use view::View;
+pub(crate) use watcher::Watcher;
 
 use encoding::command;
 use proposal::{Proposal, TxnWaiter};

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-pub(crate) use node_restriction::{is_forbidden_label};
+pub(crate) use node_restriction::is_forbidden_label;
 pub use plugins::plugins;
 
 use super::context::Attributes;

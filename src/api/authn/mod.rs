@@ -66,7 +66,7 @@ pub trait Authenticator: Send + Sync {
 
 /// The reason why a credential was rejected, for logs and TokenReviews. The client only gets a 401.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuthnError(pub String);
+pub(crate) struct AuthnError(pub String);
 
 impl From<String> for AuthnError {
     fn from(text: String) -> Self {
@@ -76,7 +76,7 @@ impl From<String> for AuthnError {
 
 /// The result of authenticating a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Accepted {
+pub(crate) struct Accepted {
     /// The token's user, before the group `system:authenticated` is added.
     pub user: User,
     /// The requested audiences that the token is valid for. Empty for token types without audiences.
@@ -84,7 +84,7 @@ pub struct Accepted {
 }
 
 /// Authenticates one type of bearer token.
-pub trait TokenAuthenticator: Send + Sync {
+pub(crate) trait TokenAuthenticator: Send + Sync {
     /// Authenticates a token, or returns `Ok(None)` if it is of another type. An empty audience list
     /// means the API server's own audience.
     fn authenticate_token(
@@ -95,7 +95,7 @@ pub trait TokenAuthenticator: Send + Sync {
 }
 
 /// The union of all authenticators.
-pub struct Authentication {
+pub(crate) struct Authentication {
     certificates: Certificates,
     service_accounts: Arc<ServiceAccounts>,
     bootstrap_tokens: BootstrapTokens,

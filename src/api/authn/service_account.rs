@@ -145,7 +145,12 @@ impl ServiceAccounts {
 
     /// Handles a POST to `serviceaccounts/NAME/token`: returns the TokenRequest with the token in its
     /// status.
-    pub(crate) fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
+    pub(crate) fn request_token(
+        &self,
+        namespace: &str,
+        name: &str,
+        mut body: Value,
+    ) -> Result<Value> {
         self.check_token_request_names(namespace, name, &body)?;
 
         let accounts = Gvr::new("", "v1", "serviceaccounts");

@@ -44,7 +44,7 @@ pub trait Authorizer: Send + Sync {
 }
 
 /// The union of all authorizers.
-pub struct Authorization {
+pub(crate) struct Authorization {
     node: NodeAuthorizer,
     rbac: Arc<Rbac>,
     graph: Arc<Graph>,

@@ -6,7 +6,7 @@
 use http::{HeaderMap, HeaderValue, header};
 
 use super::Peer;
-pub(crate) use crate::api::authn::{add_group};
+pub(crate) use crate::api::authn::add_group;
 use crate::api::authn::{self, Credentials};
 use crate::api::authz::node::NODES;
 use crate::api::state::Api;

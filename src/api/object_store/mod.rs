@@ -37,7 +37,7 @@ pub struct ObjectStore {
 }
 
 /// A snapshot of the store at one revision, for strategies and plugins.
-pub struct StoreView(pub View);
+pub(crate) struct StoreView(pub View);
 
 impl Lookup for StoreView {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {

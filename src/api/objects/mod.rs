@@ -41,7 +41,7 @@ pub enum Change {
 }
 
 /// Non-blocking reads of the locally applied state.
-pub trait Objects: Send + Sync + 'static {
+pub(crate) trait Objects: Send + Sync + 'static {
     /// Returns one object by name. `namespace` is "" for cluster-scoped kinds.
     fn get(&self, resource: &str, group: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
 

@@ -39,7 +39,7 @@ mod validate;
 use std::sync::Arc;
 
 use super::built_in;
-pub(crate) use super::built_in::{Virtual};
+pub(crate) use super::built_in::Virtual;
 use super::kind::{Kind, Strategy, Subresource};
 use crate::object::{Gvk, names};
 

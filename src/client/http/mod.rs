@@ -38,7 +38,7 @@ use crate::object::{Value, meta};
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::Tasks;
 
-pub(crate) use super::error::{EMPTY_NAME_MESSAGE};
+pub(crate) use super::error::EMPTY_NAME_MESSAGE;
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::client::{Target, WriteOptions};
 use crate::object::csr::SigningRequest;
-pub(crate) use crate::object::node_identity::{IDENTITY_KEY};
+pub(crate) use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::Result;
 use crate::object::well_known::NODE_USER_PREFIX;
 use crate::object::{Gvr, meta};

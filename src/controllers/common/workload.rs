@@ -16,7 +16,7 @@ use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Change, Controller, Informer, Object, ObjectKey, Queue};
 
 /// A [`Controller`] of a kind whose objects run pods, and so can be propagated.
-pub trait WorkloadController: Send + Sync + 'static {
+pub(crate) trait WorkloadController: Send + Sync + 'static {
     type Workload: Object;
 
     /// See [`Controller::name`].
@@ -78,7 +78,7 @@ impl<C: WorkloadController> Controller for C {
 }
 
 /// What this cluster runs of a workload: the workload itself, or the hub's copy if it is propagated.
-pub struct LocalWorkload<T> {
+pub(crate) struct LocalWorkload<T> {
     object: Arc<T>,
     propagated: Option<Box<Propagated>>,
 }

@@ -35,7 +35,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use scale::ScaleFinder;
-pub(crate) use stale::{StaleDisruptionController};
+pub(crate) use stale::StaleDisruptionController;
 
 /// How long a pod in `disruptedPods` may take to get its deletion timestamp before the eviction is
 /// assumed to have failed.

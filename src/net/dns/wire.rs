@@ -49,7 +49,7 @@ pub enum Code {
 }
 
 /// A lower-case domain name in wire format.
-pub type Name = Box<[u8]>;
+pub(crate) type Name = Box<[u8]>;
 
 /// Encodes a dotted name. Returns `None` if it is invalid.
 pub fn name(text: &str) -> Option<Name> {

@@ -10,8 +10,8 @@ mod socket;
 mod wire;
 
 pub(super) use socket::default_if_unreadable;
-pub use socket::{Error, Result, Socket, prepare};
 pub(crate) use socket::{DUMP_ATTEMPTS_MAX, Notifications};
+pub use socket::{Error, Result, Socket, prepare};
 pub(super) use wire::read_native_u32;
-pub use wire::{HEADER, Message, attrs};
 pub(crate) use wire::{Attr, Received};
+pub use wire::{HEADER, Message, attrs};

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use crate::net::netlink::{Message, Result, Socket};
 use crate::stdx::net::ip::Family;
 
-pub use expr::{register};
+pub use expr::register;
 pub(crate) use expr::{Expr, Verdict};
 pub(crate) use read::table_name;
 
@@ -89,7 +89,7 @@ pub(crate) fn address_registers(family: Family) -> u32 {
 
 /// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug)]
-pub struct Hook {
+pub(crate) struct Hook {
     /// The chain type: "filter" or "nat".
     pub kind: &'static str,
     /// The netfilter hook number: 0 is prerouting, 1 input, 2 forward, 3 output and 4 postrouting.
@@ -100,7 +100,7 @@ pub struct Hook {
 
 /// The definition of a set or map.
 #[derive(Clone, Copy, Debug)]
-pub struct SetSpec {
+pub(crate) struct SetSpec {
     /// The name of the set in the table.
     pub name: &'static str,
     /// The data types of the concatenated key.
@@ -114,7 +114,7 @@ pub struct SetSpec {
 
 /// The value type of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SetValue {
+pub(crate) enum SetValue {
     /// A plain set without values.
     None,
     /// A verdict map.
@@ -125,7 +125,7 @@ pub enum SetValue {
 
 /// nft data type IDs. Each component of a key is padded to a 32-bit register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataType {
+pub(crate) enum DataType {
     /// An address of the table's family (`ipv4_addr` or `ipv6_addr`).
     Address = 7,
     /// An IP protocol number (`inet_proto`).
@@ -148,7 +148,7 @@ pub enum Data {
 }
 
 /// A builder for an atomic batch of changes to one table.
-pub struct Transaction {
+pub(crate) struct Transaction {
     table: String,
     family: u8,
     messages: Vec<Message>,

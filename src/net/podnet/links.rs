@@ -233,7 +233,7 @@ impl Links {
 }
 
 /// Receives link notifications in the network namespace of the thread that opened it.
-pub struct LinkMonitor {
+pub(crate) struct LinkMonitor {
     kernel: Listener,
 }
 

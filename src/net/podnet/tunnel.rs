@@ -31,7 +31,7 @@ const VXLAN_VNI: u32 = 201;
 pub(crate) const VXLAN_OVERHEAD_BYTES: u32 = 50;
 
 /// An Ethernet MAC address.
-pub type Mac = [u8; 6];
+pub(crate) type Mac = [u8; 6];
 
 /// A permanent neighbour or FDB entry.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

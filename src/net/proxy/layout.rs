@@ -32,7 +32,7 @@ use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::net::ip::{Family, HasFamily, IpCidr};
 
-pub(crate) use crate::net::conntrack::{SERVICE_MARK};
+pub(crate) use crate::net::conntrack::SERVICE_MARK;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
 const LAYOUT_VERSION: u32 = 7;

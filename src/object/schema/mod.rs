@@ -24,7 +24,7 @@ use std::sync::OnceLock;
 use super::{Gvk, Value};
 
 /// A type or field name. Built-in kinds borrow it from the embedded table.
-pub type Name = Cow<'static, str>;
+pub(crate) type Name = Cow<'static, str>;
 
 /// The schema type of a value.
 #[derive(Debug, Clone, PartialEq)]
@@ -106,7 +106,7 @@ pub struct MapOf {
 
 /// A field's strategic merge patch strategy. The default replaces lists and merges maps.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Strategy {
+pub(crate) struct Strategy {
     /// Merge lists by `key`, or as sets if the items are scalars.
     pub merge: bool,
     /// The field supports `$retainKeys`.
@@ -119,7 +119,7 @@ pub struct Strategy {
 
 /// A field of a struct.
 #[derive(Debug, Clone)]
-pub struct Field {
+pub(crate) struct Field {
     /// The field's name in JSON.
     pub name: Name,
     /// The field's schema type.

@@ -110,7 +110,7 @@ fn as_any<T: Any>(object: Option<&Arc<T>>) -> Option<&dyn Any> {
 
 /// An index function. It must be a `static`, because its address identifies the index. Components that
 /// share an informer therefore cannot collide on an index name.
-pub struct IndexBy<T>(pub fn(&T) -> Vec<String>);
+pub(crate) struct IndexBy<T>(pub fn(&T) -> Vec<String>);
 
 impl<T> IndexBy<T> {
     fn id(&'static self) -> IndexId {

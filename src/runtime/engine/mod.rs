@@ -113,7 +113,7 @@ pub(crate) const MOVED_NOTE: &str = ".moved-by-clusterd";
 
 /// A directory of the host that an existing container has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct HostMount {
+pub struct HostMount {
     pub source: PathBuf,
     pub target: String,
     /// Whether the engine has made it for a `VOLUME` of the image.
@@ -418,13 +418,13 @@ pub struct ExecSpec {
 }
 
 /// A process's output, as a stream of chunks.
-pub type OutputStream = BoxStream<'static, Result<Output>>;
+pub(crate) type OutputStream = BoxStream<'static, Result<Output>>;
 
 /// A tar archive, as a stream of chunks.
-pub type ArchiveStream = BoxStream<'static, std::io::Result<Bytes>>;
+pub(crate) type ArchiveStream = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// Images in the format of `docker save`.
-pub(crate) enum ImageArchive {
+pub enum ImageArchive {
     /// A small archive, which every engine can load. Not every engine reports its names.
     Embedded(Bytes),
     /// An archive of any size, which may be compressed.
@@ -598,4 +598,4 @@ pub trait ContainerEngine: Send + Sync {
 }
 
 /// A reference-counted [`ContainerEngine`].
-pub type SharedEngine = Arc<dyn ContainerEngine>;
+pub(crate) type SharedEngine = Arc<dyn ContainerEngine>;

@@ -60,8 +60,8 @@ use super::worker::status::Waiting;
 use super::{Host, SharedKubelet};
 use crate::reconcile::{EventType, Object};
 
-pub(crate) use manager::{Images};
-pub(crate) use reference::{with_tag};
+pub(crate) use manager::Images;
+pub(crate) use reference::with_tag;
 
 /// How long the status shows ErrImagePull before it changes to ImagePullBackOff.
 pub(crate) const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::runtime::engine::{Container, ContainerEngine, Result};
 use crate::runtime::labels;
 
-pub use crate::runtime::volumes::host::{remove};
+pub use crate::runtime::volumes::host::remove;
 pub(crate) use crate::runtime::volumes::host::{is_mount_point, mounts_below};
 
 /// The name prefixes of the embedded images. The first is that of earlier releases.

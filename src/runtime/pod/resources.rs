@@ -34,7 +34,10 @@ pub(in crate::runtime) const ENGINE_MEMORY_MIN: i64 = 6 << 20;
 pub(in crate::runtime) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Parses one entry of a resource list. The API server stores only valid quantities.
-pub(crate) fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
+pub(crate) fn quantity(
+    list: Option<&BTreeMap<String, ApiQuantity>>,
+    name: &str,
+) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 

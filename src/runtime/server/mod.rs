@@ -35,10 +35,10 @@ use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::encoding::percent;
 
-pub(crate) use query::{Query};
+pub(crate) use query::Query;
 
 /// The kubelet API for an API server in the same process.
-pub struct LocalNode {
+pub(crate) struct LocalNode {
     kubelet: SharedKubelet,
 }
 

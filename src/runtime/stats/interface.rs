@@ -2,7 +2,7 @@
 
 /// The traffic counters of a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Interface {
+pub(crate) struct Interface {
     /// The interface name, such as "eth0".
     pub name: String,
     /// Received bytes, packets, errors and dropped packets.

@@ -8,7 +8,7 @@ use crate::runtime::Host;
 use crate::runtime::engine::Usage;
 use crate::runtime::optional_io::or_log;
 
-pub(crate) use super::interface::{Interface};
+pub(crate) use super::interface::Interface;
 
 /// Nanoseconds per tick in `/proc/stat`.
 const NANOS_PER_TICK: u64 = 10_000_000;

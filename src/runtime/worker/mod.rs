@@ -102,7 +102,7 @@ use crate::reconcile::{CacheEntry, EventType, Object};
 use crate::stdx::tasks::retry::Retry;
 
 pub(super) use admit::check_pod_alone;
-pub use event::{Event};
+pub use event::Event;
 pub(crate) use event::{OperationResult, ReadySandbox, StartError};
 pub(crate) use registry::Termination;
 

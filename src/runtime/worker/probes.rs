@@ -15,7 +15,7 @@ use crate::runtime::volumes::copies::readers::Readers;
 use crate::runtime::{Host, SharedHost, engine_outage};
 use crate::stdx::net::ip::join_host_port;
 
-pub use super::probe_types::{Outcome};
+pub use super::probe_types::Outcome;
 pub(crate) use super::probe_types::{ProbeKind, ProbeTarget};
 
 /// Maximum attempts per probe period if the probe cannot be run (as upstream).

@@ -13,7 +13,7 @@ use super::class::EquivalenceClass;
 use super::cluster::Cluster;
 use super::cycle_state::CycleState;
 use super::devices::filter::DeviceFilter;
-pub(crate) use super::diagnosis::{Diagnosis};
+pub(crate) use super::diagnosis::Diagnosis;
 use super::framework::Plugin;
 use super::pod::PodInfo;
 use super::preemption::{self, Candidate, CandidateLimits, Preemption};

@@ -7,7 +7,12 @@ use crate::scheduler::pod::PodInfo;
 
 impl EquivalenceClass {
     /// Reruns the node-local filter and score plugins on the nodes that changed since the last call.
-    pub(crate) fn refresh(&mut self, pod: &PodInfo, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
+    pub(crate) fn refresh(
+        &mut self,
+        pod: &PodInfo,
+        table: &NodeTable,
+        plugins: &[Box<dyn Plugin>],
+    ) {
         self.resize(table, plugins);
         table.rows().for_each(|row| self.refresh_node(pod, table, row, plugins));
     }

@@ -38,7 +38,7 @@ pub enum ReferenceKind {
 type NamespacedName = (String, String);
 
 /// Tells which objects the pods of each node refer to.
-pub struct Graph {
+pub(crate) struct Graph {
     objects: SharedObjects,
     index: OnceLock<(Store, PodsByNode)>,
 }
@@ -72,7 +72,13 @@ impl Graph {
     }
 
     /// Returns whether a pod on `node` refers to this object.
-    pub(crate) fn needs(&self, node: &str, kind: ReferenceKind, namespace: &str, name: &str) -> bool {
+    pub(crate) fn needs(
+        &self,
+        node: &str,
+        kind: ReferenceKind,
+        namespace: &str,
+        name: &str,
+    ) -> bool {
         let key = (kind, name.to_owned());
         // The name of an ephemeral volume's claim is derived, so the pod does not contain it.
         let text = if kind == ReferenceKind::Claim { "" } else { name };

@@ -40,7 +40,7 @@ pub fn node_of(user: &User) -> Option<&str> {
 }
 
 /// Authorizes nodes, and has no opinion on other users.
-pub struct NodeAuthorizer {
+pub(crate) struct NodeAuthorizer {
     graph: Arc<Graph>,
     /// The rules of the role `system:node`, which apply to every node.
     rules: Vec<Rule>,

@@ -215,7 +215,7 @@ pub struct Grant {
 
 /// Roles and bindings, indexed for authorization.
 #[derive(Default)]
-pub struct Index {
+pub(crate) struct Index {
     roles: BTreeMap<NamespacedName, Arc<[Rule]>>,
     /// The granted rules by namespace ("" for ClusterRoleBindings) and subject.
     grants: HashMap<String, HashMap<Subject, Vec<Grant>>>,

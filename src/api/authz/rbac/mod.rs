@@ -28,7 +28,7 @@ const CHANGES_PER_INDEX_MAX: usize = 256;
 
 /// Authorizes requests from roles and bindings.
 #[derive(Default)]
-pub struct Rbac {
+pub(crate) struct Rbac {
     index: ArcSwap<Index>,
 }
 

@@ -462,7 +462,13 @@ impl<'a> Expr<'a> {
     }
 
     /// Inserts an entry into a dynamic map or refreshes its timeout. Ends the rule if the map is full.
-    pub(crate) fn update_map(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
+    pub(crate) fn update_map(
+        &mut self,
+        map: &str,
+        key: u32,
+        value: u32,
+        milliseconds: u64,
+    ) -> &mut Self {
         self.push_expression("dynset", |data| {
             data.text(1, map).be32(3, 1).be32(4, key).be32(5, value);
             data.attr(6, &milliseconds.to_be_bytes());

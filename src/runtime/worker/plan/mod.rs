@@ -19,7 +19,7 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
-pub(crate) use super::attempt::{attempt_of};
+pub(crate) use super::attempt::attempt_of;
 pub(super) use interruption::{is_held, is_interrupted};
 pub(super) use rounds::{RESTARTING_ALL, Round, round_of};
 

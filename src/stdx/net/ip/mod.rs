@@ -3,7 +3,7 @@
 mod cidr;
 mod dual_stack;
 
-pub(crate) use cidr::{IpCidr};
+pub(crate) use cidr::IpCidr;
 pub use dual_stack::DualStack;
 
 use std::fmt;
