@@ -123,12 +123,8 @@ pub struct EquivalenceCache {
 impl EquivalenceCache {
     /// Takes the pod's equivalence class out of the cache, or creates an empty one. Put it back with
     /// [`EquivalenceCache::return_to_cache`].
-    pub fn take(&mut self, pod: &PodInfo) -> EquivalenceClass {
-        self.take_for_profile(pod, 0)
-    }
-
-    /// Like [`Self::take`]. Profiles have different plugins, so they share no results.
-    pub(super) fn take_for_profile(&mut self, pod: &PodInfo, profile: usize) -> EquivalenceClass {
+    /// Profiles have different plugins, so they share no results.
+    pub(super) fn take(&mut self, pod: &PodInfo, profile: usize) -> EquivalenceClass {
         let mut key = pod.class_key();
         key.extend_from_slice(&profile.to_le_bytes());
         self.classes

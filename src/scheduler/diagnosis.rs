@@ -38,11 +38,6 @@ impl Diagnosis {
         self.rows.len()
     }
 
-    /// Whether no node was rejected.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
     /// The indexes of the nodes on which preemption might help.
     pub fn resolvable(&self) -> Vec<usize> {
         let resolvable = |(_, index): &&(usize, usize)| !self.failures[*index].refusal.unresolvable;

@@ -142,14 +142,7 @@ impl Queue {
 
     /// Returns the next pod to schedule. It is in flight until `mark_unschedulable`,
     /// `mark_binding_failed` or `remove` is called for it.
-    pub fn pop(&mut self, now: Duration) -> Option<Arc<PodInfo>> {
-        self.pop_with_history(now).map(|(pod, _)| pod)
-    }
-
-    pub(super) fn pop_with_history(
-        &mut self,
-        now: Duration,
-    ) -> Option<(Arc<PodInfo>, AttemptHistory)> {
+    pub(super) fn pop(&mut self, now: Duration) -> Option<(Arc<PodInfo>, AttemptHistory)> {
         self.expire_timers(now);
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
         let uid = next?.1.clone();
@@ -245,11 +238,6 @@ impl Queue {
             return Some(Duration::ZERO);
         }
         self.timers.first().map(|(at, _)| *at)
-    }
-
-    /// The number of queued pods, including gated ones.
-    pub fn len(&self) -> usize {
-        self.pods.len()
     }
 
     /// Whether no pod is queued.
@@ -352,7 +340,7 @@ mod tests {
 
     fn add_unschedulable(queue: &mut Queue, name: &str, wakes: &[EventKind]) {
         queue.put(pod(name, 0), false);
-        assert_eq!(queue.pop(T0).unwrap().uid, name);
+        assert_eq!(queue.pop(T0).unwrap().0.uid, name);
         queue.mark_unschedulable(name, vec!["Fit"], wakes.to_vec(), T0);
     }
 
@@ -363,7 +351,7 @@ mod tests {
             queue.put(pod(name, priority), false);
         }
         let order: Vec<_> =
-            std::iter::from_fn(|| queue.pop(T0)).map(|pod| pod.uid.clone()).collect();
+            std::iter::from_fn(|| queue.pop(T0)).map(|(pod, _)| pod.uid.clone()).collect();
         assert_eq!(order, ["b", "a", "c"]);
     }
 
@@ -387,8 +375,8 @@ mod tests {
         queue.on_cluster_event(&[EventKind::Node], T0, |_, _| true);
         queue.put(pod("b", 0), false);
         queue.put(pod("c", 0), false);
-        assert_eq!(queue.pop(T0).unwrap().uid, "b");
-        assert_eq!(queue.pop(Duration::from_secs(1)).unwrap().uid, "a");
+        assert_eq!(queue.pop(T0).unwrap().0.uid, "b");
+        assert_eq!(queue.pop(Duration::from_secs(1)).unwrap().0.uid, "a");
     }
 
     #[test]
@@ -396,7 +384,7 @@ mod tests {
         let mut queue = Queue::default();
         add_unschedulable(&mut queue, "a", &[EventKind::Node]);
         queue.on_cluster_event(&[EventKind::Node], T0, |_, _| true);
-        assert_eq!(queue.pop(T0).unwrap().uid, "a");
+        assert_eq!(queue.pop(T0).unwrap().0.uid, "a");
     }
 
     #[test]

@@ -265,7 +265,7 @@ impl Scheduler {
     fn schedule_one(self: &Arc<Self>, tie_break: u64) -> Option<Started> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
-        let (pod, history) = state.queue.pop_with_history(now)?;
+        let (pod, history) = state.queue.pop(now)?;
         let attempt =
             Attempt { profile: self.profiles.of(&pod).config.name, started: now, history };
         if self.defer_for_devices(&pod, &mut state, now) {

@@ -344,7 +344,7 @@ mod tests {
             assert!(state.queue.pop(T0).is_none());
         }
         scheduler.handle_bind_failure(&bound, "n", &Status::unavailable("no leader"));
-        let next = scheduler.state.lock().queue.pop(T0);
+        let next = scheduler.state.lock().queue.pop(T0).map(|(pod, _)| pod);
         assert_eq!(next.unwrap().uid, "waits");
     }
 }

@@ -16,8 +16,8 @@ use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
     ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineError, EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, ImageArchive,
-    LogQuery, Output, OutputStream, Resources, Result, Session, State, Usage,
+    EngineError, EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery,
+    Output, OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::stdx::clock::SharedClock;
 
@@ -542,9 +542,9 @@ impl ContainerEngine for FakeEngine {
         Ok(())
     }
 
-    async fn load(&self, archive: ImageArchive) -> Result<Vec<String>> {
+    async fn load(&self, archive: ArchiveStream) -> Result<Vec<String>> {
         let unreadable = |error: std::io::Error| EngineError::Failed(error.to_string());
-        let chunks: Vec<Bytes> = archive.into_stream().try_collect().await.map_err(unreadable)?;
+        let chunks: Vec<Bytes> = archive.try_collect().await.map_err(unreadable)?;
 
         let archive = chunks.concat();
         let mut names = Vec::new();

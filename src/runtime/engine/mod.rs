@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::BoxStream;
 use jiff::Timestamp;
 use tokio::io::AsyncWrite;
 
@@ -114,7 +114,9 @@ pub(crate) const MOVED_NOTE: &str = ".moved-by-clusterd";
 /// A directory of the host that an existing container has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostMount {
+    /// The directory's path on the host.
     pub source: PathBuf,
+    /// The directory's path in the container.
     pub target: String,
     /// Whether the engine has made it for a `VOLUME` of the image.
     pub is_volume: bool,
@@ -423,23 +425,6 @@ pub(crate) type OutputStream = BoxStream<'static, Result<Output>>;
 /// A tar archive, as a stream of chunks.
 pub(crate) type ArchiveStream = BoxStream<'static, std::io::Result<Bytes>>;
 
-/// Images in the format of `docker save`.
-pub enum ImageArchive {
-    /// A small archive, which every engine can load. Not every engine reports its names.
-    Embedded(Bytes),
-    /// An archive of any size, which may be compressed.
-    Stream(ArchiveStream),
-}
-
-impl ImageArchive {
-    fn into_stream(self) -> ArchiveStream {
-        match self {
-            Self::Embedded(bytes) => futures::stream::iter([Ok(bytes)]).boxed(),
-            Self::Stream(chunks) => chunks,
-        }
-    }
-}
-
 /// The streams of an exec or attach session.
 pub struct Session {
     /// The exec id, or the container id for an attach session.
@@ -533,8 +518,9 @@ pub trait ContainerEngine: Send + Sync {
     async fn images(&self) -> Result<Vec<Image>>;
     /// Pulls an image from its registry.
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()>;
-    /// Loads images, and returns their names, or the ids of those without a name.
-    async fn load(&self, archive: ImageArchive) -> Result<Vec<String>>;
+    /// Loads an archive in the format of `docker save`, which may be compressed. Returns the names of its
+    /// images, or the ids of those without a name.
+    async fn load(&self, archive: ArchiveStream) -> Result<Vec<String>>;
     /// Removes an image tag, and the image itself if this was its last tag.
     async fn remove_image(&self, name: &str) -> Result<()>;
     /// Gives an image another name, of the form `REPOSITORY:TAG`.

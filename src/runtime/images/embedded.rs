@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::runtime::engine::{ContainerEngine, ImageArchive, Result};
+use crate::runtime::engine::{ContainerEngine, Result};
 
 /// The image of pod sandboxes. Its tag changes only with `embedded/pause`, not with each release, so that
 /// upgrades leave no old copies on a node.
@@ -84,7 +84,8 @@ impl EmbeddedImage<'_> {
 /// Loads an embedded image into the container engine, unless its tag is already present.
 async fn ensure_loaded(engine: &dyn ContainerEngine, image: &EmbeddedImage<'_>) -> Result<()> {
     if engine.image(image.name).await?.is_none() {
-        engine.load(ImageArchive::Embedded(image.build_tar_archive())).await?;
+        let archive = futures::stream::iter([Ok(image.build_tar_archive())]);
+        engine.load(Box::pin(archive)).await?;
     }
     Ok(())
 }

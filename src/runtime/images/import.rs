@@ -17,7 +17,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio_util::io::ReaderStream;
 
 use super::{embedded, pull, with_tag};
-use crate::runtime::engine::{EngineError, ImageArchive};
+use crate::runtime::engine::EngineError;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
@@ -223,7 +223,7 @@ impl Importer {
         ensure!(extension != "lz4", "Docker cannot read lz4: unpack the file with `lz4 -d`");
         let file = tokio::fs::File::open(self.dir.join(name)).await?;
         let chunks = ReaderStream::with_capacity(file, READ_BYTES).boxed();
-        let images = match host.engine.load(ImageArchive::Stream(chunks)).await {
+        let images = match host.engine.load(chunks).await {
             Err(error) if extension.ends_with("zst") => {
                 let advice =
                     "Docker before version 23 cannot read zstd: unpack the file with `zstd -d`";

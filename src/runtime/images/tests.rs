@@ -262,7 +262,9 @@ async fn pods_share_an_image_volume_until_the_last_one_is_gone() {
     for model in &pods {
         let found = volumes::ensure(&host, model, &model.units[0], &BTreeMap::new()).await.unwrap();
         let target = fixture.dir.path().join("target");
-        assert!(crate::runtime::volumes::host::sub_path(&found["v"], "missing", &target).is_err());
+        assert!(
+            crate::runtime::volumes::host::mount_sub_path(&found["v"], "missing", &target).is_err()
+        );
         paths.push(found["v"].canonicalize().unwrap());
     }
     assert_eq!((&paths[0], fixture.engine.containers().len()), (&paths[1], 0));

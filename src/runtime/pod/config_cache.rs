@@ -7,7 +7,7 @@
 //! It is therefore read when a pod starts or renews its token, and watched only if it differs from the CA.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -74,25 +74,12 @@ pub struct ConfigCache {
     watches: Mutex<BTreeMap<Key, Watch>>,
     /// The expected content of [`ROOT_CA`].
     root_ca: Option<Arc<core::ConfigMap>>,
-    identity: Arc<()>,
 }
 
 impl ConfigCache {
     /// Creates an empty cache.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self {
-            client,
-            tasks,
-            on_change,
-            watches: Mutex::default(),
-            root_ca: None,
-            identity: Arc::default(),
-        }
-    }
-
-    /// Returns a pointer that is unique to this cache, and dangles once the cache is dropped.
-    pub(in crate::runtime) fn identity(&self) -> Weak<()> {
-        Arc::downgrade(&self.identity)
+        Self { client, tasks, on_change, watches: Mutex::default(), root_ca: None }
     }
 
     /// Sets the certificate that `kube-root-ca.crt` normally has.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 
 use super::env_files::EnvFiles;
-use super::expansion::{self, Expansion, TooLarge};
+use super::expansion::{Expansion, TooLarge};
 use super::model::{PodContainer, PodModel};
 use super::resources;
 use crate::object::quantity::Quantity;
@@ -323,16 +323,6 @@ pub(in crate::runtime) fn resolve_resource_field(
 
 fn divide_rounding_up(value: i64, by: i64) -> String {
     (i128::from(value) + i128::from(by) - 1).div_euclid(i128::from(by.max(1))).to_string()
-}
-
-/// Replaces `$(NAME)` with its value and `$$` with `$`. Undefined references are left unchanged.
-pub(crate) fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
-    let mut out = String::with_capacity(text.len());
-    for part in expansion::parts(text) {
-        out.push_str(part.name.and_then(&lookup).as_deref().unwrap_or(part.text));
-    }
-
-    out
 }
 
 /// Returns the environment variables for Services, such as `NAME_SERVICE_HOST` and `NAME_PORT`.

@@ -27,8 +27,8 @@ use crate::reconcile::{Informers, Object};
 use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
 use crate::runtime::engine::{
     ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, ImageArchive, LogQuery, OutputStream,
-    Resources, Session, State, Usage,
+    EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, OutputStream, Resources,
+    Session, State, Usage,
 };
 use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::{Node, NodeConfig, engine, labels};
@@ -101,7 +101,7 @@ crashing!(ContainerEngine, FakeEngine {
     image(name: &str) -> engine::Result<Option<Image>>;
     images() -> engine::Result<Vec<Image>>;
     pull(name: &str, credentials: Option<&Credentials>) -> engine::Result<()>;
-    load(archive: ImageArchive) -> engine::Result<Vec<String>>;
+    load(archive: ArchiveStream) -> engine::Result<Vec<String>>;
     tag_image(image: &str, name: &str) -> engine::Result<()>;
     container_image_ids() -> engine::Result<std::collections::BTreeSet<String>>;
     export(id: &str) -> engine::Result<ArchiveStream>;

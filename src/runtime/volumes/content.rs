@@ -43,18 +43,7 @@ pub(super) enum ContentError {
     NoToken,
 }
 
-/// Returns the files of a volume. Errors use upstream's messages.
-pub fn files(
-    model: &PodModel,
-    volume: &core::Volume,
-    snapshot: &Snapshot,
-    tokens: &Tokens,
-) -> Result<Files, String> {
-    files_within(VOLUME_BYTES_MAX, model, volume, snapshot, tokens)
-        .map_err(|error| error.to_string())
-}
-
-/// Like [`files`], with another limit on their size.
+/// Returns the files of a volume, which may take up to `bytes_max` in memory.
 pub(super) fn files_within(
     bytes_max: usize,
     model: &PodModel,
@@ -315,7 +304,8 @@ mod tests {
         let snapshot = Snapshot { config_maps: [("m".into(), map)].into(), ..Snapshot::default() };
         let tokens = [(("v".to_owned(), "token".to_owned()), "t".to_owned())].into();
         let volume = &model.spec().volumes.as_ref().unwrap()[0];
-        files(&model, volume, &snapshot, &tokens)
+        files_within(VOLUME_BYTES_MAX, &model, volume, &snapshot, &tokens)
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -366,7 +356,8 @@ mod tests {
             let volume = serde_json::json!({"name": "v", "configMap": source});
             let volume = serde_json::from_value(volume).unwrap();
 
-            assert_eq!(files(&model, &volume, &snapshot, &Tokens::new()).is_ok(), fits);
+            let files = files_within(VOLUME_BYTES_MAX, &model, &volume, &snapshot, &Tokens::new());
+            assert_eq!(files.is_ok(), fits);
         }
     }
 }

@@ -47,10 +47,6 @@ pub(in crate::runtime) enum HostError {
 }
 
 /// Checks or creates a hostPath according to its `type`, and returns the path.
-pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String> {
-    set_up_host_path(source).map_err(|error| error.to_string())
-}
-
 pub(super) fn set_up_host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, HostError> {
     let path = PathBuf::from(&source.path);
     let wanted = source.type_.as_deref().unwrap_or("");
@@ -115,14 +111,6 @@ fn describe_type(wanted: &str) -> &'static str {
 }
 
 /// Creates an emptyDir on disk or in tmpfs, unless it already exists.
-pub fn empty_dir(
-    path: &Path,
-    source: &core::EmptyDirVolumeSource,
-    group: Option<i64>,
-) -> Result<(), String> {
-    set_up_empty_dir(path, source, group, None).map_err(|error| error.to_string())
-}
-
 /// `pod_memory` is the most memory that the pod can use, in bytes.
 pub(super) fn set_up_empty_dir(
     path: &Path,
@@ -181,10 +169,6 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Host
 }
 
 /// Bind-mounts a volume's subPath on `target`. As upstream, missing directories are created.
-pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
-    mount_sub_path(volume, sub, target).map_err(|error| error.to_string())
-}
-
 pub(in crate::runtime) fn mount_sub_path(
     volume: &Path,
     sub: &str,
@@ -406,8 +390,8 @@ mod tests {
         assert!(open_beneath(&volume, Path::new("made/on/the/way")).is_ok());
         assert!(volume.join("made/on/the/way").is_dir());
         let target = dir.path().join("t");
-        assert!(sub_path(&volume, "../x", &target).is_err());
-        assert!(sub_path(&volume, "/etc", &target).is_err());
+        assert!(mount_sub_path(&volume, "../x", &target).is_err());
+        assert!(mount_sub_path(&volume, "/etc", &target).is_err());
     }
 
     #[test]
@@ -422,8 +406,8 @@ mod tests {
         open_beneath(&volume, Path::new("top/in/made")).unwrap();
         assert!(volume.join("run/made").is_dir());
 
-        let error = sub_path(&volume, "out/made", &dir.path().join("target")).unwrap_err();
-        assert!(error.ends_with("leads out of the volume"), "{error}");
+        let error = mount_sub_path(&volume, "out/made", &dir.path().join("target")).unwrap_err();
+        assert!(error.to_string().ends_with("leads out of the volume"), "{error}");
         assert!(!dir.path().join("volume-2/made").exists());
     }
 
@@ -474,15 +458,18 @@ mod tests {
         let source = core::EmptyDirVolumeSource { medium, ..core::EmptyDirVolumeSource::default() };
 
         if skip::require("mounts", rustix::mount::mount_bind(&path, &path)).is_none() {
-            assert!(empty_dir(&path, &source, None).is_err(), "it succeeded without a tmpfs");
+            assert!(
+                set_up_empty_dir(&path, &source, None, None).is_err(),
+                "it succeeded without a tmpfs"
+            );
             return;
         }
         rustix::mount::unmount(&path, rustix::mount::UnmountFlags::DETACH).unwrap();
 
-        empty_dir(&path, &source, None).unwrap();
+        set_up_empty_dir(&path, &source, None, None).unwrap();
         assert!(is_mount_point(&path).unwrap());
         fs::write(path.join("file"), "").unwrap();
-        empty_dir(&path, &source, None).unwrap();
+        set_up_empty_dir(&path, &source, None, None).unwrap();
         let preserved = path.join("file").exists();
         unmount(&path).unwrap();
         assert!(preserved && !path.join("file").exists());
@@ -495,11 +482,11 @@ mod tests {
             path: dir.path().join(name).display().to_string(),
             type_: Some(kind.to_owned()),
         };
-        assert!(host_path(&source("d", "Directory")).is_err());
-        assert!(host_path(&source("d", "DirectoryOrCreate")).unwrap().is_dir());
-        assert!(host_path(&source("f", "FileOrCreate")).unwrap().is_file());
-        let error = host_path(&source("f", "Directory")).unwrap_err();
-        assert!(error.ends_with("is not a directory: it is a file"), "{error}");
+        assert!(set_up_host_path(&source("d", "Directory")).is_err());
+        assert!(set_up_host_path(&source("d", "DirectoryOrCreate")).unwrap().is_dir());
+        assert!(set_up_host_path(&source("f", "FileOrCreate")).unwrap().is_file());
+        let error = set_up_host_path(&source("f", "Directory")).unwrap_err();
+        assert!(error.to_string().ends_with("is not a directory: it is a file"), "{error}");
     }
 
     #[test]

@@ -145,17 +145,6 @@ pub fn request(
     })
 }
 
-/// Runs a lifecycle hook to completion.
-pub async fn run(
-    host: &Host,
-    unit: &PodContainer,
-    container: &str,
-    address: Option<IpAddr>,
-    hook: &core::LifecycleHandler,
-) -> Result<(), String> {
-    run_handler(host, unit, container, address, hook).await.map_err(|error| error.to_string())
-}
-
 /// Keeps the failure of a pod's hook, and returns a message without the hook's output.
 pub(in crate::runtime) fn record_failure(
     host: &Host,
@@ -179,7 +168,7 @@ pub(in crate::runtime) async fn run_exec(
     }
 }
 
-/// Like [`run`], with an error for [`record_failure`].
+/// Runs a lifecycle hook to completion. The error is for [`record_failure`].
 pub(super) async fn run_handler(
     host: &Host,
     unit: &PodContainer,

@@ -218,10 +218,6 @@ impl HttpGet {
 }
 
 /// Opens a TCP connection. Errors use Go's wording.
-pub async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
-    connect(host, port).await.map_err(|error| error.to_string())
-}
-
 pub(super) async fn connect(host: &str, port: u16) -> Result<TcpStream, DialError> {
     connector::dial((host, port)).await.map_err(|cause| DialError {
         host: host.to_owned(),

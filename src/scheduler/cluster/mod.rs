@@ -121,9 +121,4 @@ impl Cluster {
             }
         }
     }
-
-    /// Whether a pod is being deleted because it was preempted.
-    pub(crate) fn is_preemption_victim(&self, pod: &PodInfo) -> bool {
-        self.doomed.contains(&pod.uid) || (pod.terminating && pod.was_preempted())
-    }
 }

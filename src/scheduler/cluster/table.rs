@@ -353,10 +353,6 @@ impl NodeTable {
 
     /// Replaces a cached pod with a version that has the same requests, labels, priority and deletion
     /// state.
-    pub(crate) fn update_pod(&mut self, info: Arc<PodInfo>) {
-        self.replace_pod(AssignedPod::new(info));
-    }
-
     pub(super) fn replace_pod(&mut self, pod: AssignedPod) {
         // The key is replaced too, or it would keep the old version allocated.
         let Some(position) = self.positions.remove(pod.uid()) else { return };
@@ -485,7 +481,7 @@ mod tests {
             table.add_pod(replica(at), "a");
         }
         let old = Arc::downgrade(table.pod("499").unwrap());
-        table.update_pod(replica(499));
+        table.replace_pod(AssignedPod::new(replica(499)));
         assert!(old.upgrade().is_none());
         for uid in (0..499).map(|at| (at * 7 % 499).to_string()) {
             assert_eq!(table.node_of(&uid), Some("a"));

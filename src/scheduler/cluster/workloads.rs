@@ -127,13 +127,8 @@ impl Budget {
         }
     }
 
-    /// Whether preempting `pod` counts against this PodDisruptionBudget. As in upstream's preemption, an
-    /// empty selector matches no pod.
-    pub(crate) fn applies_to_pod(&self, pod: &PodInfo) -> bool {
-        self.applies_to_replica(pod, &pod.key.1)
-    }
-
-    /// Like [`Self::applies_to_pod`], for the pod with this template and name.
+    /// Whether preempting the pod with this template and name counts against this PodDisruptionBudget. As in
+    /// upstream's preemption, an empty selector matches no pod.
     pub(crate) fn applies_to_replica(&self, pod: &PodInfo, name: &str) -> bool {
         let labelled = pod.labels().is_some_and(|labels| !labels.is_empty());
         labelled

@@ -126,7 +126,7 @@ pub(super) fn schedule_with(
     }
 
     cluster.table.begin_decision();
-    let mut class = cluster.classes.take_for_profile(pod, rules.settings.profile);
+    let mut class = cluster.classes.take(pod, rules.settings.profile);
     let decision = run_scheduling_cycle(pod, cluster, rules, &mut class, tie_break);
     cluster.classes.return_to_cache(class);
     decision
@@ -235,7 +235,7 @@ fn build_unschedulable_result(
         Some(advice) => advice.review(cluster, candidate),
         None => Some(candidate),
     };
-    let preemption = preemption::preempt_with(&mut state, diagnosis, limits, &review, tie_break);
+    let preemption = preemption::preempt(&mut state, diagnosis, limits, &review, tie_break);
     let (outcome, nominate, victims) = match preemption {
         Preemption::Possible { node, victims } => {
             let outcome = format!(

@@ -64,13 +64,8 @@ pub(super) struct Candidate {
 }
 
 /// Looks for lower-priority pods whose removal makes the pod schedulable.
-pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64) -> Preemption {
-    let limits = CandidateLimits::default();
-    preempt_with(state, diagnosis, limits, &|_, candidate| Some(candidate), tie_break)
-}
-
-/// Like [`preempt`]. `review` may change or drop each candidate before the best is chosen.
-pub(super) fn preempt_with(
+/// `review` may change or drop each candidate before the best is chosen.
+pub(super) fn preempt(
     state: &mut CycleState<'_>,
     diagnosis: &Diagnosis,
     limits: CandidateLimits,

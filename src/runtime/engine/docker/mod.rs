@@ -32,8 +32,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
     ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, ImageArchive, LogQuery,
-    Output, OutputStream, Resources, Result, Session, State, Usage,
+    EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output,
+    OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::object::lifecycle::HealthTimes;
 use crate::runtime::optional_io::or_log;
@@ -508,10 +508,10 @@ impl ContainerEngine for DockerEngine {
         request.finish(self.pulls.wait_for(progress).await)
     }
 
-    async fn load(&self, archive: ImageArchive) -> Result<Vec<String>> {
+    async fn load(&self, archive: ArchiveStream) -> Result<Vec<String>> {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
-        let mut progress = client.import_image_stream(options, archive.into_stream(), None);
+        let mut progress = client.import_image_stream(options, archive, None);
 
         let mut names = Vec::new();
         while let Some(step) = progress.next().await {

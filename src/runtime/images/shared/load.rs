@@ -11,7 +11,7 @@ use super::node::{BUFFER_BYTES, SharedImages};
 use super::store::has_room;
 use crate::model::shared_images::ImageId;
 use crate::runtime::Host;
-use crate::runtime::engine::{Credentials, Image, ImageArchive};
+use crate::runtime::engine::{Credentials, Image};
 use crate::runtime::images::credentials::Login;
 use crate::runtime::images::pull::inspect_pulled_image;
 use crate::runtime::images::records::CompletedPull;
@@ -126,7 +126,7 @@ pub(super) async fn load_archive(
         Ok(archive::write_for_docker(archive, &id, &name, present_layers, output)?)
     });
     let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
-    let mut loading = host.engine.load(ImageArchive::Stream(input));
+    let mut loading = host.engine.load(input);
 
     // Docker's error says more than the broken pipe that it causes.
     tokio::select! {

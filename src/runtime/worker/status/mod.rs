@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::plan::{Health, Round, attempt_of, is_interrupted, is_pod_completed, newest};
+use super::plan::{Health, Round, attempt_of, is_interrupted, newest};
 use super::removed::LOST_EXIT_CODE;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::engine_outage::was_running;
@@ -486,15 +486,6 @@ fn has_started_regular(status: &core::PodStatus) -> bool {
         state.is_some_and(|state| state.running.is_some() || state.terminated.is_some())
             || last.is_some_and(|state| state.terminated.is_some())
     })
-}
-
-/// Whether all of the pod's containers have exited and none will restart.
-pub fn has_ended(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
-    let any_runs = attempts
-        .values()
-        .filter_map(|list| list.last())
-        .any(|container| matches!(container.state, State::Running { .. }));
-    is_pod_completed(model, attempts) && !any_runs
 }
 
 /// Builds the patch for a condition, setting removed fields to `null`.
