@@ -68,11 +68,7 @@ pub struct Images {
 
 impl Images {
     /// Creates an image pull tracker with no recorded failures.
-    pub fn new(clock: SharedClock) -> Self {
-        Self::with_options(clock, ImageOptions::default())
-    }
-
-    pub(in crate::runtime) fn with_options(clock: SharedClock, options: ImageOptions) -> Self {
+    pub(in crate::runtime) fn new(clock: SharedClock, options: ImageOptions) -> Self {
         Self {
             options,
             clock,

@@ -50,7 +50,7 @@ use crate::stdx::tasks::{Policy, RESTART, Tasks};
 
 #[cfg(test)]
 pub(super) use engine_watch::RELIST_INTERVAL;
-pub(super) use state::{Kubelet, Managers, SharedKubelet};
+pub(super) use state::{Kubelet, SharedKubelet};
 
 /// Capacity of the channel from the engine watcher to the sync loop.
 const ENGINE_EVENTS_MAX: usize = 4096;
@@ -145,8 +145,8 @@ impl Node {
         let machine = node::machine(&config.data_dir)?;
 
         let workers = Workers::default();
-        let sources =
-            ConfigCache::new(client.clone(), tasks.clone(), notify_worker(workers.clone()));
+        let on_change = notify_worker(workers.clone());
+        let sources = ConfigCache::new(client.clone(), tasks.clone(), on_change, cluster_ca);
         let recorder = Recorder::new(client.clone(), clock.clone(), tasks, "kubelet", &config.name);
         let selector = format!("spec.nodeName={}", config.name);
         let api_pods = Informer::<core::Pod>::start(tasks, client.clone(), "", "", &selector);
@@ -155,8 +155,8 @@ impl Node {
             services: informers.of(),
             pods: Informer::detached(),
             nodes: informers.selected("", &format!("metadata.name={}", config.name)),
-            sources: sources.with_cluster_ca(cluster_ca),
-            images: Images::with_options(clock.clone(), options.images.clone()),
+            sources,
+            images: Images::new(clock.clone(), options.images.clone()),
             turns: StartLimiter::new(usize::try_from(machine.cpus).unwrap_or(1)),
             engine_info: Default::default(),
             stats: Default::default(),
@@ -170,10 +170,9 @@ impl Node {
             machine,
         };
 
-        let managers = Managers::new(&host, storage_dir);
         let families = IpFamilies { node_ips, cluster_dns };
         let kubelet =
-            Arc::new(Kubelet::new(Arc::new(host), options, families, managers, informers.of()));
+            Arc::new(Kubelet::new(Arc::new(host), options, families, storage_dir, informers.of()));
         static_pods::merge_pod_sources(&kubelet, &api_pods);
 
         let container_logs = ContainerLogs::new(kubelet.pods.clone());
@@ -191,7 +190,7 @@ impl Node {
 
     /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
     pub fn streams(&self) -> SharedNodeStreams {
-        Arc::new(server::LocalNode::for_kubelet(self.kubelet.clone()))
+        Arc::new(server::LocalNode(self.kubelet.clone()))
     }
 
     /// Returns the service through which the leader copies local-path volumes. It must get no request before
@@ -260,7 +259,7 @@ impl Node {
         Self { manifests: Some(source), ..self }
     }
 
-    /// Starts the kubelet's tasks. They stop with the supervisor passed to [`Node::build`].
+    /// Starts the kubelet's tasks. They stop with the supervisor passed to [`Node::new`].
     pub fn start(self) {
         let kubelet = self.kubelet;
         if self.log_links.is_some() {

@@ -20,7 +20,7 @@ use crate::runtime::devices::DeviceManager;
 use crate::runtime::engine::{EngineFeatures, Limitation};
 use crate::runtime::eviction::EvictionManager;
 use crate::runtime::node::cri_logs::CriLogs;
-use crate::runtime::node::resources::allocatable_with_options;
+use crate::runtime::node::resources::allocatable;
 use crate::runtime::options::KubeletOptions;
 use crate::runtime::pod::env::DownwardNodeInfo;
 use crate::runtime::pod::shims::{NodeShim, ShimGrouping};
@@ -36,41 +36,6 @@ use crate::runtime::{Host, SharedHost};
 pub(in crate::runtime) struct JobMetrics {
     pub job: &'static str,
     pub write: Box<dyn Fn(&mut String) + Send + Sync>,
-}
-
-/// The state that a node keeps about its pods. A clone shares it.
-///
-/// It does not refer to the [`Host`], so it can be kept for a host without keeping that host alive.
-#[derive(Clone)]
-pub(in crate::runtime) struct Managers {
-    cgroups: Arc<CgroupManager>,
-    devices: Arc<DeviceManager>,
-    eviction: Arc<EvictionManager>,
-    shutdown: Arc<ShutdownState>,
-    static_pods: Arc<StaticPods>,
-    pub volumes: Arc<VolumeManager>,
-    pub workers: Arc<PodRegistry>,
-    ephemeral_usage: Arc<EphemeralUsageCache>,
-    node_status_changed: Arc<Notify>,
-}
-
-impl Managers {
-    /// Creates the managers and starts no task. `storage_dir` holds the `local-path` volumes.
-    pub fn new(host: &Host, storage_dir: PathBuf) -> Self {
-        let node_status_changed = Arc::new(Notify::new());
-
-        Self {
-            cgroups: Arc::default(),
-            devices: Arc::new(DeviceManager::new(node_status_changed.clone())),
-            eviction: Arc::default(),
-            shutdown: Arc::default(),
-            static_pods: Arc::default(),
-            volumes: Arc::new(VolumeManager::new(storage_dir)),
-            workers: Arc::new(PodRegistry::new(host.pods.clone(), host.clock.clone())),
-            ephemeral_usage: Arc::default(),
-            node_status_changed,
-        }
-    }
 }
 
 /// A kubelet's host, flags and node-wide managers.
@@ -121,24 +86,28 @@ impl Deref for Kubelet {
 }
 
 impl Kubelet {
+    /// Creates the managers and starts no task. `storage_dir` holds the `local-path` volumes.
     pub fn new(
         host: SharedHost,
         options: KubeletOptions,
         families: IpFamilies,
-        managers: Managers,
+        storage_dir: PathBuf,
         cluster_nodes: Informer<core::Node>,
     ) -> Self {
+        let node_status_changed = Arc::new(Notify::new());
+        let workers = Arc::new(PodRegistry::new(host.pods.clone(), host.clock.clone()));
+
         Self {
             host,
             options,
             families,
-            cgroups: managers.cgroups,
-            devices: managers.devices,
-            eviction: managers.eviction,
-            shutdown: managers.shutdown,
-            static_pods: managers.static_pods,
-            volumes: managers.volumes,
-            workers: managers.workers,
+            cgroups: Arc::default(),
+            devices: Arc::new(DeviceManager::new(node_status_changed.clone())),
+            eviction: Arc::default(),
+            shutdown: Arc::default(),
+            static_pods: Arc::default(),
+            volumes: Arc::new(VolumeManager::new(storage_dir)),
+            workers,
             cluster_nodes,
             engine_features: Mutex::default(),
             engine_in_doubt: Notify::new(),
@@ -146,17 +115,17 @@ impl Kubelet {
             node_shim: NodeShim::default(),
             first_attaches: FirstAttaches::default(),
             credentials: NodeCredentials::default(),
-            ephemeral_usage: managers.ephemeral_usage,
+            ephemeral_usage: Arc::default(),
             other_metrics: Mutex::default(),
             cri_logs: OnceLock::new(),
             host_health: OnceLock::new(),
-            node_status_changed: managers.node_status_changed,
+            node_status_changed,
         }
     }
 
     /// Returns the CPU, memory, ephemeral storage and number of pods that pods may request in total.
     pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        allocatable_with_options(&self.machine, &self.options)
+        allocatable(&self.machine, &self.options)
     }
 
     /// Returns the node values that the downward API exposes.

@@ -164,7 +164,7 @@ impl SyncLoop {
                     let existing = is_first.then(|| containers.remove(&uid).unwrap_or_default());
 
                     let (mailbox, worker) =
-                        Worker::for_pod(self.kubelet.clone(), pod.clone(), existing);
+                        Worker::new(self.kubelet.clone(), pod.clone(), existing);
                     workers.insert(uid, mailbox);
                     let name = format!("pod worker {}", pod.object.name());
                     self.kubelet.tasks.spawn_once(name, worker.run());

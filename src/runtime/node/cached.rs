@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use super::resources::allocatable_with_options;
+use super::resources::allocatable;
 use crate::runtime::Host;
 use crate::runtime::options::KubeletOptions;
 
@@ -19,7 +19,7 @@ pub(in crate::runtime) fn has_allocatable(node: &core::Node) -> bool {
 pub(in crate::runtime) fn cached_node(host: &Host, options: &KubeletOptions) -> Arc<core::Node> {
     let known = host.nodes.get("", &host.config.name);
     known.filter(|node| has_allocatable(node)).unwrap_or_else(|| {
-        let allocatable = allocatable_with_options(&host.machine, options).into_iter();
+        let allocatable = allocatable(&host.machine, options).into_iter();
         let allocatable = allocatable.map(|(name, amount)| (name, Quantity(amount.to_string())));
         let mut node = core::Node::default();
         node.metadata.name = Some(host.config.name.clone());

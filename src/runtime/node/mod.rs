@@ -41,8 +41,6 @@ use crate::stdx::tasks::Policy;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
 
-pub use resources::allocatable;
-
 /// Interval between Lease renewals, and between node status checks.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The Lease duration in seconds (as upstream).

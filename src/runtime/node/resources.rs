@@ -20,16 +20,8 @@ pub(super) fn resource_list(millicores: i64, memory: i64, disk: i64, pods: u16) 
     list.map(|(name, quantity)| (name.to_owned(), quantity)).into()
 }
 
-/// Returns the Node's `status.allocatable` with the default flags and no huge pages.
-pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
-    allocatable_with_pools(machine, &KubeletOptions::default(), &[])
-}
-
 /// Returns the capacity minus the reserved resources and the hard eviction thresholds.
-pub(in crate::runtime) fn allocatable_with_options(
-    machine: &Machine,
-    options: &KubeletOptions,
-) -> ResourceList {
+pub(in crate::runtime) fn allocatable(machine: &Machine, options: &KubeletOptions) -> ResourceList {
     allocatable_with_pools(machine, options, &huge_pages::pools())
 }
 

@@ -77,14 +77,15 @@ pub struct ConfigCache {
 }
 
 impl ConfigCache {
-    /// Creates an empty cache.
-    pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self { client, tasks, on_change, watches: Mutex::default(), root_ca: None }
-    }
-
-    /// Sets the certificate that `kube-root-ca.crt` normally has.
-    pub(in crate::runtime) fn with_cluster_ca(self, pem: Option<String>) -> Self {
-        Self { root_ca: pem.map(root_ca_config_map), ..self }
+    /// Creates an empty cache. `cluster_ca` is the certificate that `kube-root-ca.crt` normally has.
+    pub fn new(
+        client: SharedClient,
+        tasks: Tasks,
+        on_change: OnChange,
+        cluster_ca: Option<String>,
+    ) -> Self {
+        let root_ca = cluster_ca.map(root_ca_config_map);
+        Self { client, tasks, on_change, watches: Mutex::default(), root_ca }
     }
 
     /// Sets the ConfigMaps and Secrets that a pod refers to, starting and stopping watches as needed.
@@ -305,8 +306,12 @@ mod tests {
             server.put(&core::ConfigMap::gvr(), object);
         };
         let client = FlakyClient::new(server.client());
-        let cache = ConfigCache::new(client.clone(), Tasks::new(), Arc::new(|_| {}));
-        let cache = cache.with_cluster_ca(Some("own".to_owned()));
+        let cache = ConfigCache::new(
+            client.clone(),
+            Tasks::new(),
+            Arc::new(|_| {}),
+            Some("own".to_owned()),
+        );
         let wanted = BTreeSet::from([(SourceKind::ConfigMap, ROOT_CA.to_owned())]);
         cache.register("uid", "shop", &wanted);
         let read_after = async |delay| {

@@ -38,27 +38,18 @@ use crate::stdx::encoding::percent;
 pub(crate) use query::Query;
 
 /// The kubelet API for an API server in the same process.
-pub(crate) struct LocalNode {
-    kubelet: SharedKubelet,
-}
-
-impl LocalNode {
-    /// Creates an in-process handle to this kubelet's API.
-    pub(super) fn for_kubelet(kubelet: SharedKubelet) -> Self {
-        Self { kubelet }
-    }
-}
+pub(crate) struct LocalNode(pub(super) SharedKubelet);
 
 #[async_trait]
 impl NodeStreams for LocalNode {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-        if node != self.kubelet.config.name {
+        if node != self.0.config.name {
             let message =
-                format!("this process is the node {:?}, not {node:?}", self.kubelet.config.name);
+                format!("this process is the node {:?}, not {node:?}", self.0.config.name);
             return Err(Status::unavailable(message));
         }
 
-        route(&self.kubelet, request).await
+        route(&self.0, request).await
     }
 }
 

@@ -223,7 +223,7 @@ pub struct Worker {
 impl Worker {
     /// Creates a worker for a pod and its existing containers. If `containers` is `None`, the worker
     /// first lists them from the engine.
-    pub(in crate::runtime) fn for_pod(
+    pub(in crate::runtime) fn new(
         kubelet: SharedKubelet,
         pod: CacheEntry<core::Pod>,
         containers: Option<Vec<Container>>,

@@ -23,7 +23,7 @@ fn running_container() -> Container {
 
 fn new_worker(fixture: &Fixture, tasks: &Tasks) -> Worker {
     let pod = pod_model_from_spec(json!({"containers": [{"name": "main"}]})).pod;
-    Worker::for_pod(
+    Worker::new(
         fixture.unstarted_kubelet_host(tasks),
         CacheEntry::changed(pod),
         Some(vec![running_container()]),

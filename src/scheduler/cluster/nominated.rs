@@ -60,9 +60,4 @@ impl Nominator {
     pub fn pods(&self) -> Vec<Arc<PodInfo>> {
         self.nodes.values().flatten().cloned().collect()
     }
-
-    /// The nodes that have nominated pods.
-    pub fn nodes(&self) -> impl Iterator<Item = &str> {
-        self.nodes.keys().map(String::as_str)
-    }
 }
