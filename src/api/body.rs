@@ -23,9 +23,6 @@ pub type Body = NodeBody;
 /// An HTTP response.
 pub type Reply = Response<Body>;
 
-/// The chunk size for streaming a list, in bytes.
-const CHUNK_BYTES: usize = 64 * 1024;
-
 /// Creates a body from a buffer.
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
@@ -34,50 +31,6 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
 /// Creates a streaming HTTP body from a stream of chunks.
 pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
     StreamBody::new(stream.map(|part| part.map(Frame::data))).boxed_unsync()
-}
-
-/// Creates a body of `head`, the comma-separated `items`, and `tail`. It is copied chunk by chunk while
-/// it is sent, so a long list needs only one chunk of extra memory.
-pub(crate) fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
-    let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
-
-    if size + head.len() + tail.len() <= CHUNK_BYTES {
-        let mut all = head;
-        all.reserve(size + tail.len());
-        for (at, item) in items.into_iter().enumerate() {
-            if at > 0 {
-                all.push(b',');
-            }
-            all.extend_from_slice(&item);
-        }
-        all.extend_from_slice(tail);
-        return full(all);
-    }
-
-    let state = (Some(head), items.into_iter().enumerate().peekable());
-    stream(futures::stream::unfold(state, move |(mut head, mut parts)| async move {
-        let first = head.take();
-        if first.is_none() && parts.peek().is_none() {
-            return None;
-        }
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        chunk.extend_from_slice(&first.unwrap_or_default());
-
-        // An item that does not fit starts the next chunk, because a buffer that grows is copied.
-        while let Some((at, item)) =
-            parts.next_if(|(_, item)| chunk.is_empty() || chunk.len() + item.len() < CHUNK_BYTES)
-        {
-            if at > 0 {
-                chunk.extend_from_slice(b",");
-            }
-            chunk.extend_from_slice(&item);
-        }
-
-        if parts.peek().is_none() {
-            chunk.extend_from_slice(tail);
-        }
-        Some((Ok(Bytes::from(chunk)), (None, parts)))
-    }))
 }
 
 /// Reads a body of at most `limit` bytes. Before a longer one is rejected, up to `limit` more bytes are
@@ -179,27 +132,6 @@ pub(crate) fn encode_failure(reply: &mut Reply, format: Format) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn joined_list_is_identical_buffered_and_chunked() {
-        for count in [0, 1, 3, 20_000] {
-            let items: Vec<Bytes> = (0..count).map(|n| Bytes::from(format!("{n:06}"))).collect();
-            let body = joined(b"[".to_vec(), items, b"]").collect().await.unwrap().to_bytes();
-            let texts: Vec<String> = (0..count).map(|n| format!("{n:06}")).collect();
-            assert_eq!(body, format!("[{}]", texts.join(",")), "{count}");
-        }
-    }
-
-    #[tokio::test]
-    async fn only_an_item_that_is_too_large_exceeds_a_chunk() {
-        let sizes = [CHUNK_BYTES / 2, CHUNK_BYTES / 2, 2 * CHUNK_BYTES, 1];
-        let items = sizes.map(|size| Bytes::from(vec![b'1'; size])).to_vec();
-
-        let chunks = joined(b"[".to_vec(), items, b"]").into_data_stream();
-        let lengths: Vec<usize> = chunks.map(|chunk| chunk.unwrap().len()).collect().await;
-
-        assert_eq!(lengths, [sizes[0] + 1, sizes[1] + 1, sizes[2] + 1, 3]);
-    }
 
     #[tokio::test]
     async fn a_body_over_the_limit_is_refused() {

@@ -17,7 +17,6 @@ use super::negotiate::{self, Format};
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::state::Api;
-pub(crate) use super::state::documents::Discovery;
 use super::state::documents::{AggregatedDocuments, Document};
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};

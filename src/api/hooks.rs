@@ -6,8 +6,7 @@
 use async_trait::async_trait;
 use jiff::Timestamp;
 
-use super::context::{Attributes, RequestContext};
-use super::storage::Lookup;
+use super::context::Attributes;
 use crate::object::Value;
 use crate::object::status::Result;
 
@@ -15,10 +14,6 @@ use crate::object::status::Result;
 pub struct HookRequest<'a> {
     /// The user, verb and resource that were authorized.
     pub attributes: &'a Attributes,
-    /// The request ID, source address and user agent.
-    pub request: &'a RequestContext,
-    /// An up-to-date view of the store.
-    pub view: &'a dyn Lookup,
     /// The time of the request.
     pub now: Timestamp,
     /// Whether the request is a dry run, in which the hook must have no side effects.

@@ -251,11 +251,6 @@ pub trait Strategy: Send + Sync {
     }
 }
 
-/// The strategy of kinds that need no kind-specific behavior.
-pub struct DefaultStrategy;
-
-impl Strategy for DefaultStrategy {}
-
 /// Validates an RFC 1123 subdomain, and returns upstream's error message if it is invalid.
 pub fn dns_subdomain_error(name: &str) -> Option<String> {
     use crate::object::selector::is_dns_subdomain;

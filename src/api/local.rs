@@ -425,7 +425,7 @@ impl Client for LocalClient {
         let handler = pin!(async move {
             audit::record_request_options(|| delete_body(options));
             let call = self.authorize_call(target, request, Some(which)).await?;
-            deletecollection::delete_lazily(&call, options, which).await.map(drop)
+            deletecollection::delete(&call, options, which).await.map(drop)
         });
         scope.run(200, handler).await
     }

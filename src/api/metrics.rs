@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::json;
 
 use super::body::Reply;
-pub use super::built_in::{METRICS_GROUP as GROUP, NODE_METRICS as NODES, POD_METRICS as PODS};
+pub use super::built_in::METRICS_GROUP as GROUP;
 use super::context::Incoming;
 use super::context::{Attributes, RequestContext};
 use super::handlers::{encode, get, list};
@@ -325,6 +325,7 @@ fn cpu_and_memory_usage(of: &Value) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::built_in::POD_METRICS;
 
     #[test]
     fn output_matches_metrics_server() {
@@ -334,7 +335,8 @@ mod tests {
         };
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"a": "b"}}});
         let found = json!({"cpu": {"time": "t"}, "containers": [of(1_500_123, 12_092 << 10)]});
-        let it = metrics_object(&PODS, &pod, &json!({"window": 15.0004}), &found, "now").unwrap();
+        let it =
+            metrics_object(&POD_METRICS, &pod, &json!({"window": 15.0004}), &found, "now").unwrap();
         assert_eq!(it["containers"][0]["usage"], json!({"cpu": "1500123n", "memory": "12092Ki"}));
         assert_eq!((&it["window"], &it["timestamp"]), (&json!("15s"), &json!("t")));
         assert_eq!(it["metadata"]["labels"], json!({"a": "b"}));

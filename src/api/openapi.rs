@@ -22,7 +22,6 @@ use super::negotiate;
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::state::Api;
-pub(crate) use super::state::documents::OpenApi;
 use crate::object::schema::encode::encode_openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};

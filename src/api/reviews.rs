@@ -10,7 +10,7 @@ use async_trait::async_trait;
 
 use super::admission::{Operation, Plugin, Request};
 use super::authn::Authentication;
-use super::authn::review::{review_any_token, self_subject_review};
+use super::authn::review::{self_subject_review, token_review};
 use super::authn::service_account::ServiceAccounts;
 use super::authz::{Authorization, review};
 use super::hooks::{CreateOnly, HookRequest, PostOnly};
@@ -55,7 +55,7 @@ impl CreateOnly for AuthReviewHandler {
         match self.review {
             AuthReviewKind::Token => {
                 let accounts = self.authentication.service_accounts();
-                review_any_token(&self.authentication, accounts.issuer(), object).await
+                token_review(&self.authentication, accounts.issuer(), object).await
             }
             AuthReviewKind::SelfSubject => Ok(self_subject_review(user, hook_request.now)),
             AuthReviewKind::SubjectAccess => {
@@ -168,22 +168,10 @@ mod tests {
     use crate::api::authz::Authorizer;
     use crate::api::authz::node::NODES;
     use crate::api::authz::tests::{resource, user};
-    use crate::api::context::RequestContext;
     use crate::api::objects::{MemoryObjects, SharedObjects};
-    use crate::api::storage::Lookup;
     use crate::certificates::tests::temporary_pki;
     use crate::stdx::tasks::Tasks;
-    use bytes::Bytes;
     use serde_json::json;
-
-    struct EmptyStore;
-
-    impl Lookup for EmptyStore {
-        fn get(&self, _key: &[u8]) -> Option<(Bytes, u64)> {
-            None
-        }
-        fn scan(&self, _prefix: &[u8], _each: &mut dyn FnMut(&Bytes, &Bytes) -> bool) {}
-    }
 
     #[tokio::test]
     async fn reviews_are_served_and_token_requests_pass_admission() {
@@ -205,17 +193,10 @@ mod tests {
         let reviews = create_only(&authn, &authz);
         let plugins = admission::plugins(&objects, &authorizer, &authz.rbac());
         let tokens = post_only(&authn, plugins);
-        let context = RequestContext::default();
         let mut attributes = resource("create", "", "serviceaccounts", "token", "ns", "sa");
         attributes.user = Arc::new(user("root", &[MASTERS]));
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let hook_request = HookRequest {
-            attributes: &attributes,
-            request: &context,
-            view: &EmptyStore,
-            now,
-            dry_run: false,
-        };
+        let hook_request = HookRequest { attributes: &attributes, now, dry_run: false };
         let key = |resource: &str| ("authentication.k8s.io".to_owned(), resource.to_owned());
         let whoami =
             reviews[&key("selfsubjectreviews")].create(&hook_request, json!({})).await.unwrap();

@@ -17,7 +17,7 @@ use super::state::{Api, Document, service_routes};
 use super::{server_metrics, zpages};
 use crate::object::Value;
 
-pub(crate) use crate::object::version::{MINOR, git_version};
+use crate::object::version::{MINOR, git_version};
 use crate::stdx::build_info::Commit;
 
 /// Serves a version, health, metrics or static document path. Returns 404 for an unknown path.

@@ -17,7 +17,6 @@ use super::handlers::{self, encode};
 use super::hooks::HookRequest;
 use super::metrics;
 use super::negotiate::{self, OBJECT_FORMATS, Shape};
-use super::object_store::StoreView;
 use super::resources::Virtual;
 use super::state::Api;
 use super::subresources::binding;
@@ -145,9 +144,10 @@ pub async fn create(
         meta::set(&mut object, &["metadata", "namespace"], wanted);
     }
 
-    let view = StoreView(api.data.fresh().await?);
+    // The hook reads local state, which must include every write that has been acknowledged.
+    api.data.fresh().await?;
     let now = api.clock.now();
-    let hook_request = HookRequest { attributes, request, view: &view, now, dry_run };
+    let hook_request = HookRequest { attributes, now, dry_run };
     let response = hook.create(&hook_request, object).await?;
     Ok((Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2), response))
 }

@@ -351,8 +351,6 @@ pub enum ErrorType {
     TooLong,
     /// The list has too many items.
     TooMany,
-    /// Validation failed because of a server error.
-    Internal,
     /// The value has the wrong type.
     TypeInvalid,
 }
@@ -462,14 +460,12 @@ impl FieldError {
             ErrorType::Forbidden => "Forbidden",
             ErrorType::TooLong => "Too long",
             ErrorType::TooMany => "Too many",
-            ErrorType::Internal => "Internal error",
         };
         let shows_value = !matches!(
             self.fault,
             ErrorType::Required
                 | ErrorType::Forbidden
                 | ErrorType::TooLong
-                | ErrorType::Internal
                 | ErrorType::InvalidOmittingValue
         );
 
@@ -501,7 +497,6 @@ impl FieldError {
             ErrorType::Forbidden => "FieldValueForbidden",
             ErrorType::TooLong => "FieldValueTooLong",
             ErrorType::TooMany => "FieldValueTooMany",
-            ErrorType::Internal => "InternalError",
             ErrorType::TypeInvalid => "FieldValueTypeInvalid",
         };
         Cause {

@@ -102,7 +102,6 @@ pub(crate) use lease::{Lease, LeaseOp};
 pub use members::Progress;
 pub(crate) use members::{Consistency, Members};
 pub(crate) use raft::storage::Position;
-pub(crate) use recovery::corruption::quarantine;
 pub(crate) use recovery::export::Export;
 pub use recovery::export::Import;
 pub(crate) use recovery::quorum_loss::{
@@ -113,9 +112,7 @@ pub(crate) use shared::{Alarm, Leadership};
 pub(crate) use stored::StoredEntry;
 pub use transport::Transport;
 pub use txn::{Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Txn};
-pub(crate) use txn::{
-    KEY_BYTES_MAX, Slot, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TxnReply, VALUE_BYTES_MAX,
-};
+pub(crate) use txn::{TXN_BYTES_MAX, TxnReply};
 pub(crate) use view::View;
 pub(crate) use watcher::Watcher;
 

@@ -4,8 +4,7 @@
 //! transaction as the Service, so an allocation never exists without its Service or the reverse, and no
 //! repair loop is needed. If two creates pick the same address, one transaction fails and picks again.
 //!
-//! The Service strategy calls [`prepare_update`] and [`companions`] from its methods of the same names,
-//! and [`check_update`] during validation.
+//! The Service strategy calls [`prepare_update`] and [`companions`] from its methods of the same names.
 //!
 //! The pod CIDRs of Nodes are reserved in the same way ([`pod_ranges`]).
 
@@ -39,11 +38,6 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     after.normalize_cluster_ips(Some(&before));
     after.drop_by_type(&before);
     after.write_to_service(new);
-}
-
-/// Validates an update of the ClusterIPs and IP families (upstream's `validateUpgradeDowngrade…`).
-pub fn check_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    families::validate_update(&ServiceSpec::from_service(new), &ServiceSpec::from_service(old))
 }
 
 /// Allocates the IPs and ports that a Service needs, writes them into `new`, and returns the keys to

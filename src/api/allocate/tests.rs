@@ -75,10 +75,6 @@ impl InMemoryStore {
         let mut new = service(meta::name(old), spec);
         prepare_update(&mut new, old);
         let found = companions(Some(&mut new), Some(old), self, Timestamp::UNIX_EPOCH)?;
-        let errors = check_update(&new, old);
-        if !errors.is_empty() {
-            return Err(Status::invalid("", "Service", meta::name(old), &errors));
-        }
         assert!(self.commit(found));
         Ok(new)
     }
@@ -223,11 +219,6 @@ fn update_keeps_allocations_and_type_change_releases_them() {
     assert_eq!((cluster.allocated_ip_count(), cluster.allocated_port_count()), (1, 1));
     let same = cluster.update(&created, spec).unwrap();
     assert_eq!(same, created, "omitted allocations must be kept");
-    let mut moved = created["spec"].clone();
-    moved["clusterIP"] = json!("10.43.0.9");
-    moved["clusterIPs"] = json!(["10.43.0.9"]);
-    let status = cluster.update(&created, moved).unwrap_err();
-    assert!(status.message.contains("may not change once set"), "{status}");
     let mut internal = created["spec"].clone();
     internal["type"] = json!("ClusterIP");
     let internal = cluster.update(&created, internal).unwrap();

@@ -183,12 +183,7 @@ impl Signer {
     }
 
     /// Returns a signed token with these claims.
-    pub fn sign(&self, claims: &Claims) -> Result<String, String> {
-        self.sign_payload(claims).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::sign`], for claims of any form.
-    pub(crate) fn sign_payload(&self, claims: &impl Serialize) -> Result<String, SignError> {
+    pub(crate) fn sign(&self, claims: &impl Serialize) -> Result<String, SignError> {
         let header = json!({"alg": "ES256", "kid": self.id});
         let claims = serde_json::to_vec(claims)?;
         let mut token = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims));
@@ -214,12 +209,7 @@ impl Signer {
     }
 
     /// Verifies a token's signature and returns its claims. The caller must validate the claims.
-    pub fn verify(&self, token: &str) -> Result<Claims, String> {
-        self.verify_payload(token).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::verify`], for claims of any form.
-    fn verify_payload<T: DeserializeOwned>(&self, token: &str) -> Result<T, VerifyError> {
+    fn verify<T: DeserializeOwned>(&self, token: &str) -> Result<T, VerifyError> {
         let (signed, signature) = token.rsplit_once('.').ok_or(VerifyError::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(VerifyError::Malformed)?;
 
@@ -264,7 +254,7 @@ impl<T: DeserializeOwned> VerifiedTokens<T> {
             return Ok(claims.clone());
         }
 
-        let claims: Arc<T> = Arc::new(signer.verify_payload(token)?);
+        let claims: Arc<T> = Arc::new(signer.verify(token)?);
 
         let mut verified = self.0.lock();
         if verified.len() >= VERIFIED_TOKENS_MAX {

@@ -2,54 +2,30 @@
 
 use serde_json::json;
 
-use super::{Accepted, Authentication, AuthnError};
+use super::Authentication;
+use crate::api::context::user_info;
 use crate::client::User;
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta, time};
 
-/// Converts a user to a `UserInfo`.
-pub fn user_info(user: &User) -> Value {
-    crate::api::context::user_info(user)
-}
-
-/// Handles the creation of a TokenReview of a service account or bootstrap token.
-pub fn token_review(authentication: &Authentication, issuer: &str, body: Value) -> Result<Value> {
-    let (token, wanted) = token_and_audiences(&body, issuer)?;
-    let result = authentication.token(token, &wanted);
-    with_review_status(body, result, &wanted, issuer)
-}
-
 /// Handles the creation of a TokenReview of any type of token.
-pub(crate) async fn review_any_token(
+pub(crate) async fn token_review(
     authentication: &Authentication,
     issuer: &str,
-    body: Value,
+    mut body: Value,
 ) -> Result<Value> {
-    let (token, wanted) = token_and_audiences(&body, issuer)?;
-    let result = authentication.authenticate_bearer(token, &wanted).await;
-    with_review_status(body, result, &wanted, issuer)
-}
-
-fn token_and_audiences<'a>(body: &'a Value, issuer: &str) -> Result<(&'a str, Vec<String>)> {
-    let token = meta::text(body, &["spec", "token"]);
+    let token = meta::text(&body, &["spec", "token"]);
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
 
-    let requested: Vec<String> = meta::at(body, &["spec", "audiences"])
+    let requested: Vec<String> = meta::at(&body, &["spec", "audiences"])
         .and_then(Value::as_array)
         .map(|list| list.iter().filter_map(Value::as_str).map(str::to_owned).collect())
         .unwrap_or_default();
-    Ok((token, if requested.is_empty() { vec![issuer.to_owned()] } else { requested }))
-}
+    let wanted = if requested.is_empty() { vec![issuer.to_owned()] } else { requested };
 
-fn with_review_status(
-    body: Value,
-    result: std::result::Result<Accepted, AuthnError>,
-    wanted: &[String],
-    issuer: &str,
-) -> Result<Value> {
-    let status = match result {
+    let status = match authentication.authenticate_bearer(token, &wanted).await {
         Err(refusal) => json!({"user": {}, "error": refusal.0}),
         Ok(accepted) => {
             // A token without audiences is valid for the API server only.
@@ -65,9 +41,8 @@ fn with_review_status(
         }
     };
 
-    let mut response = body;
-    response["status"] = status;
-    Ok(response)
+    body["status"] = status;
+    Ok(body)
 }
 
 /// Handles the creation of a SelfSubjectReview.
@@ -87,8 +62,8 @@ mod tests {
     use crate::certificates::tests::temporary_pki;
     use std::sync::Arc;
 
-    #[test]
-    fn token_review_returns_the_user_or_an_error() {
+    #[tokio::test]
+    async fn token_review_returns_the_user_or_an_error() {
         let (_dir, clock, pki) = temporary_pki();
         let account = json!({"metadata": {"namespace": "ns", "name": "sa", "uid": "u"}});
         let objects = Arc::new(MemoryObjects::with([("serviceaccounts", "", account)]));
@@ -96,20 +71,20 @@ mod tests {
         let accounts = all.service_accounts();
         let made = accounts.request_token("ns", "sa", json!({})).unwrap();
         let body = json!({"spec": {"token": made["status"]["token"]}});
-        let review = |body: &Value| token_review(&all, accounts.issuer(), body.clone());
-        let status = review(&body).unwrap()["status"].clone();
+        let review = async |body: &Value| token_review(&all, accounts.issuer(), body.clone()).await;
+        let status = review(&body).await.unwrap()["status"].clone();
         assert_eq!(status["authenticated"], true);
         assert_eq!(status["user"]["username"], "system:serviceaccount:ns:sa");
         assert_eq!(status["audiences"][0], accounts.issuer());
         let other = json!({"spec": {"token": made["status"]["token"], "audiences": ["vault"]}});
         assert!(
-            review(&other).unwrap()["status"]["error"]
+            review(&other).await.unwrap()["status"]["error"]
                 .as_str()
                 .unwrap()
                 .contains("is invalid for the target audiences")
         );
         objects.remove("serviceaccounts", "", "ns", "sa");
-        assert_eq!(review(&body).unwrap()["status"]["authenticated"], Value::Null);
-        assert_eq!(review(&json!({})).unwrap_err().code, 400);
+        assert_eq!(review(&body).await.unwrap()["status"]["authenticated"], Value::Null);
+        assert_eq!(review(&json!({})).await.unwrap_err().code, 400);
     }
 }

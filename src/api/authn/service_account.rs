@@ -222,7 +222,7 @@ impl ServiceAccounts {
         audit::annotate(ISSUED_CREDENTIAL_ID, || format!("JTI={}", requested.jti));
 
         let payload = token_extension::payload(requested);
-        self.signer.sign_payload(&payload).map_err(Status::internal)
+        self.signer.sign(&payload).map_err(Status::internal)
     }
 
     fn check_token_request_names(&self, namespace: &str, name: &str, body: &Value) -> Result<()> {
@@ -685,7 +685,7 @@ mod tests {
     /// Signs a token for "sa" with the key of `signing`, and stores it in "secret".
     fn store_secret_token(setup: &TokenFixture, signing: &TokenFixture, labels: Value) -> String {
         let claims = SecretTokenClaims::new("ns", "secret", "sa", "sa-uid");
-        let token = signing.accounts.signer.sign_payload(&claims).unwrap();
+        let token = signing.accounts.signer.sign(&claims).unwrap();
 
         let metadata = json!({"namespace": "ns", "name": "secret", "labels": labels});
         let data = json!({"token": base64::engine::general_purpose::STANDARD.encode(&token)});

@@ -54,7 +54,7 @@ impl Authorization {
     /// Starts the authorizers, which watch `objects` for changes. `node_rules` are the rules of the
     /// default role `system:node`.
     pub fn start(objects: &SharedObjects, node_rules: Vec<Rule>, tasks: &Tasks) -> Self {
-        let graph = Graph::start(objects.clone(), tasks);
+        let graph = Arc::new(Graph::load(objects.clone()));
         let node = NodeAuthorizer::new(graph.clone(), node_rules);
         Self { node, rbac: Rbac::start(objects, tasks), graph }
     }

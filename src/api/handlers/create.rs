@@ -17,5 +17,5 @@ pub async fn create(call: &Call, mut body: Value, options: &WriteOptions) -> Res
         call.warn(write::repeated_owners(&repeated, ""));
     }
     let track = fields::update(call, options);
-    write::create_owned(call, body, Form::Object, options, &track).await
+    write::create(call, body, Form::Object, options, &track).await
 }

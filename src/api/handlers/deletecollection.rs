@@ -3,7 +3,7 @@
 use futures::{TryStreamExt, stream};
 
 use super::delete;
-use super::list::{self, LazyPage, Page};
+use super::list::{self, LazyPage};
 use crate::api::offload::offload_if_large;
 use crate::api::state::Call;
 use crate::client::{DeleteOptions, ListOptions};
@@ -16,12 +16,7 @@ const CONCURRENT_DELETES_MAX: usize = 8;
 const WARNINGS_MAX: usize = 16;
 
 /// Deletes the matching objects and returns them as they were listed.
-pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -> Result<Page> {
-    delete_lazily(call, options, which).await?.into_page().await
-}
-
-/// Like [`delete()`], without copying the objects.
-pub(crate) async fn delete_lazily(
+pub(crate) async fn delete(
     call: &Call,
     options: &DeleteOptions,
     which: &ListOptions,

@@ -13,8 +13,6 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::delete::{self, Deleted};
-use super::list::Page;
-use super::list_encoder::ListEncoder;
 use super::representation::{
     partial_metadata_gvk, protobuf_unsupported_error, response_gvk, table_gvk, to_text,
 };
@@ -190,19 +188,6 @@ pub(super) fn encode_response(
     let bytes =
         encode::encode_builtin_object(gvk, &value).ok_or_else(protobuf_unsupported_error)?;
     Ok(body::reply(code, Format::Protobuf.content_type(), bytes))
-}
-
-/// Encodes one page of a list.
-pub fn page(
-    call: &Call,
-    query: &Query,
-    negotiated: &NegotiatedFormat,
-    page: Page,
-) -> Result<Reply> {
-    let mut encoder = ListEncoder::new(call, query, negotiated)?;
-    let items = encoder.encode_items(&page.items)?;
-    let envelope = encoder.envelope(&page, items.len())?;
-    Ok(body::reply(StatusCode::OK, negotiated.format.content_type(), envelope.wrap(&items)))
 }
 
 /// Encodes a watch stream as one JSON document per line, or as protobuf frames.

@@ -83,5 +83,5 @@ pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Resul
             .value)
     };
 
-    write::update_from(call, Form::Apply, &rules, &next).await
+    write::update(call, Form::Apply, &rules, &next).await
 }

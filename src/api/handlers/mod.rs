@@ -34,7 +34,7 @@ use http::{HeaderValue, StatusCode};
 use super::audit;
 use super::body::{self, Body, Reply};
 use super::kind::Kind;
-use super::negotiate::{self, Format, NegotiatedFormat, OBJECT_FORMATS, Shape};
+use super::negotiate::{self, Format, NegotiatedFormat, OBJECT_FORMATS};
 use super::query::Query;
 use super::state::Call;
 use super::websocket::WebSocketUpgrade;
@@ -122,7 +122,7 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             options.resource_version.take_if(|_| body.is_none());
             delete::warn_of_orphans(call, &options);
             let which = request.query.list()?;
-            let page = deletecollection::delete_lazily(call, &options, &which).await?;
+            let page = deletecollection::delete(call, &options, &which).await?;
             list_response::stream(call, &request.query, &negotiated, page).await
         }
         other => Err(Status::method_not_supported(&call.kind.gvr(), other)),
@@ -333,11 +333,6 @@ pub fn add_warnings(reply: &mut Reply, warnings: &[String]) {
             reply.headers_mut().append(http::header::WARNING, value);
         }
     }
-}
-
-/// Returns whether the client wants full objects rather than a Table or metadata.
-pub fn wants_full_objects(negotiated: &NegotiatedFormat) -> bool {
-    negotiated.shape == Shape::Whole
 }
 
 /// Warns the client if objects of this kind have no effect, because their controller is not implemented.

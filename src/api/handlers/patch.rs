@@ -132,7 +132,7 @@ pub(super) async fn patch_whole(
         Some(old) => changed(call, &call.kind.gvk, kind, old, body, options),
         None => Err(Status::not_found(&call.kind.gvr(), &call.attributes.name)),
     };
-    write::update_from(call, Form::Patch, &rules, &next).await
+    write::update(call, Form::Patch, &rules, &next).await
 }
 
 /// Returns `old` with the patch applied, checked against its schema.

@@ -92,7 +92,7 @@ pub async fn write(
         scaled_object(call, old, &next(&of(call, old)?)?)
     };
 
-    let written: Written = write::update(call, &rules, &scaled).await?;
+    let written: Written = write::update(call, Form::Object, &rules, &scaled).await?;
     of(call, &written.value)
 }
 
@@ -141,7 +141,7 @@ async fn apply_scale(call: &Call, config: &Value, options: &WriteOptions) -> Res
 
     let track = |_: Option<&Value>, new: Value| Ok(new);
     let rules = Rules { create: false, track: &track, options };
-    let written = write::update_from(call, Form::Apply, &rules, &applied).await?;
+    let written = write::update(call, Form::Apply, &rules, &applied).await?;
     of(call, &written.value)
 }
 

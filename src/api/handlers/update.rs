@@ -26,5 +26,5 @@ pub(super) async fn update_whole(
     let create =
         call.attributes.subresource.is_empty() && call.kind.strategy.allows_create_on_update();
     let rules = Rules { create, track: &track, options };
-    write::update_from(call, Form::Object, &rules, &|_| Ok(body.clone())).await
+    write::update(call, Form::Object, &rules, &|_| Ok(body.clone())).await
 }

@@ -14,11 +14,10 @@ use super::objects::partial::{OBJECT_DEPTH_MAX, count_decode};
 use super::storage::{Companion, CompanionChange, Lookup};
 use crate::object::schema::decode::{deep_json, depth};
 use crate::object::status::{Cause, Details, Result, Status};
-use crate::object::{Map, Value, meta};
+use crate::object::{Map, Value};
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 use crate::store::{
-    Compare, Entry, Error, Event, KeyRange, Keyspace, Op, OpResult, Store, Txn, TxnReply, View,
-    Watcher,
+    Compare, Entry, Error, KeyRange, Keyspace, Op, OpResult, Store, Txn, TxnReply, View, Watcher,
 };
 
 /// The store keyspace that holds Kubernetes objects.
@@ -314,21 +313,6 @@ pub(crate) fn is_unreadable(object: &Value) -> bool {
     depth(object) > OBJECT_DEPTH_MAX
 }
 
-/// Decodes a store entry into an object, including its `resourceVersion`.
-pub(crate) fn value_of(entry: &Entry) -> Result<Value> {
-    let mut value = decode(&entry.value)?;
-    if entry.slot.is_some() {
-        meta::set(&mut value, &["metadata", "resourceVersion"], entry.mod_revision.to_string());
-    }
-    Ok(value)
-}
-
-/// Returns the previous value of a key that `event` deleted or replaced, with the event's revision as its
-/// `resourceVersion`.
-pub(crate) fn last_bytes(event: &Event, entry: &Entry) -> Bytes {
-    entry.value_at_revision(event.revision)
-}
-
 /// Converts a store error to a Status.
 pub fn failure(error: Error) -> Status {
     match error {
@@ -372,6 +356,7 @@ fn revision_too_new_error(requested: u64, current: u64) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::object::meta;
     use serde_json::json;
 
     #[tokio::test]

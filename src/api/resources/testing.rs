@@ -4,9 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::api::context::RequestContext;
-use crate::api::kind::{DefaultStrategy, Kind, Strategy, Write};
+use crate::api::kind::{Kind, Strategy, Write};
 use crate::client::User;
 use crate::object::{Gvk, Value};
+
+/// The strategy of kinds that need no kind-specific behavior.
+struct DefaultStrategy;
+
+impl Strategy for DefaultStrategy {}
 
 fn with_write_context<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
     let gvk = Gvk::new("", "v1", "Thing");

@@ -10,11 +10,10 @@ mod listen;
 use std::sync::Arc;
 
 pub use self::listen::{Listener, Protocol, connection, serve};
-pub(crate) use super::server_info::git_version;
 pub use super::server_info::version;
 pub(crate) use super::state::endpoint::{Endpoint, EndpointRequest};
 pub use super::state::{Api, Call, Parts};
-pub(crate) use super::state::{Check, Document, Metrics};
+pub(crate) use super::state::{Check, Metrics};
 use super::{admission, crd_controller};
 
 impl Api {

@@ -6,7 +6,6 @@ pub(super) mod aggregation;
 mod call;
 pub(super) mod documents;
 pub(crate) mod endpoint;
-pub(crate) mod max_in_flight;
 pub(super) mod member_clients;
 pub(crate) mod request_metrics;
 pub(super) mod service_routes;

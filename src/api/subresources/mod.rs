@@ -22,7 +22,6 @@ use super::handlers::{Request, encode, get};
 use super::hooks::HookRequest;
 use super::kind::Subresource;
 use super::negotiate::OBJECT_FORMATS;
-use super::object_store::StoreView;
 use super::state::Call;
 use crate::object::status::{Result, Status};
 use crate::object::{Gvk, Value, meta};
@@ -123,13 +122,9 @@ async fn post_to_hook(call: &Call, name: &str, body: Value, dry_run: bool) -> Re
     warnings.into_iter().for_each(|text| call.warn(text));
     let body = admitted?;
 
-    let view = StoreView(call.api.data.fresh().await?);
-    let hook_request = HookRequest {
-        attributes: &call.attributes,
-        request: &call.request,
-        view: &view,
-        now: call.api.clock.now(),
-        dry_run,
-    };
+    // The hook reads local state, which must include every write that has been acknowledged.
+    call.api.data.fresh().await?;
+    let hook_request =
+        HookRequest { attributes: &call.attributes, now: call.api.clock.now(), dry_run };
     hook.post(&hook_request, &parent, body).await
 }

@@ -210,6 +210,7 @@ impl Set {
     }
 
     /// Returns the path of every member, parents before their children.
+    #[cfg(test)]
     pub fn paths(&self) -> Vec<Vec<String>> {
         let mut out = Vec::new();
         let _ = self.visit_paths(&mut Vec::new(), &mut |path| {
@@ -219,7 +220,7 @@ impl Set {
         out
     }
 
-    /// Visits the paths in the order of [`Self::paths`], each after `prefix`, without copying them.
+    /// Visits the path of every member, parents before their children. Each path starts with `prefix`.
     pub(super) fn visit_paths(
         &self,
         prefix: &mut Vec<String>,

@@ -156,19 +156,6 @@ pub(crate) fn try_apply(current: &Value, ops: &Value) -> Result<Value, Error> {
     Ok(document)
 }
 
-/// Returns strict field validation messages for operation fields that RFC 6902 does not define.
-pub(crate) fn unknown_fields(ops: &Value) -> Vec<String> {
-    let mut all = Vec::new();
-    for (index, op) in ops.as_array().into_iter().flatten().enumerate() {
-        for name in op.as_object().into_iter().flat_map(Map::keys) {
-            if !matches!(name.as_str(), "op" | "path" | "from" | "value") {
-                all.push(format!("json patch unknown field {:?}", format!("[{index}].{name}")));
-            }
-        }
-    }
-    all
-}
-
 fn apply_operation(
     document: &mut Value,
     op: &Map,
@@ -479,11 +466,5 @@ mod tests {
                 let _ = apply(&json!({"a": [[1, 2], {"b": 3}], "0": {}}), &json!([op]));
             }
         }
-    }
-
-    #[test]
-    fn strict_validation_names_unknown_fields() {
-        let ops = json!([{"op": "add", "path": "/a", "vaule": 1}]);
-        assert_eq!(unknown_fields(&ops), ["json patch unknown field \"[0].vaule\""]);
     }
 }

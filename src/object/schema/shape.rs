@@ -1,4 +1,4 @@
-//! Schema-driven defaulting, pruning and zero-value handling.
+//! Schema-driven defaulting and pruning.
 //!
 //! Defaults that depend on other fields, such as a Deployment's strategy, belong to the kind's strategy
 //! in the API server.
@@ -16,13 +16,6 @@ impl Root<'_> {
     /// Removes fields that the schema does not declare.
     pub fn prune(&self, value: &mut Value) {
         prune_struct(self.schemas, self.get(), value);
-    }
-
-    /// Makes zero values in `new` present or absent as they are in `old`. A Go client drops `hostNetwork:
-    /// false` from an object that it reads and writes back. That must not count as a change, or it would
-    /// trigger a rollout.
-    pub(crate) fn keep_zeros(&self, new: &mut Value, old: &Value) {
-        preserve_old_zero_values(self.schemas, self.get(), new, old);
     }
 }
 
@@ -58,48 +51,6 @@ fn is_empty(field: &Field, value: &Value) -> bool {
         (Type::List(_), Value::Array(items)) => items.is_empty(),
         (Type::Map(_), Value::Object(values)) => values.is_empty(),
         _ => false,
-    }
-}
-
-fn preserve_old_zero_values(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Value) {
-    let Value::Object(new) = new else { return };
-    let Value::Object(old) = old else { return };
-
-    let is_unset = |name: &str, value: &Value| {
-        definition.field(name).is_some_and(|field| field.is_unset(value))
-    };
-    new.retain(|name, value| old.contains_key(name) || !is_unset(name, value));
-
-    for (name, before) in old {
-        let Some(field) = definition.field(name) else { continue };
-        match new.get_mut(name) {
-            Some(value) => keep_zeros_within(schemas, &field.ty, value, before),
-            None if field.is_unset(before) => drop(new.insert(name.clone(), before.clone())),
-            None => {}
-        }
-    }
-}
-
-/// Makes nested zero values in `new` present or absent as in `old`. List items are paired by index: a
-/// reordered list counts as changed anyway.
-fn keep_zeros_within(schemas: &Schemas, ty: &Type, new: &mut Value, old: &Value) {
-    match (ty, new, old) {
-        (Type::Struct(id) | Type::SchemaOr(_, id), new, old) => {
-            preserve_old_zero_values(schemas, schemas.get(*id), new, old);
-        }
-        (Type::List(list), Value::Array(new), Value::Array(old)) => {
-            for (new, old) in new.iter_mut().zip(old) {
-                keep_zeros_within(schemas, &list.item, new, old);
-            }
-        }
-        (Type::Map(map), Value::Object(new), Value::Object(old)) => {
-            for (name, new) in new.iter_mut() {
-                if let Some(old) = old.get(name) {
-                    keep_zeros_within(schemas, &map.item, new, old);
-                }
-            }
-        }
-        _ => {}
     }
 }
 
@@ -151,7 +102,7 @@ fn for_each_struct_value(
 #[cfg(test)]
 mod tests {
     use crate::object::Gvk;
-    use crate::object::schema::{builtin, decode, encode};
+    use crate::object::schema::{builtin, decode, encode, zeros};
     use serde_json::json;
 
     #[test]
@@ -193,26 +144,11 @@ mod tests {
         let bytes = encode::protobuf(&gvk, &old, root);
         let (_, mut back) = decode::protobuf(&bytes, &|_| Some(root)).unwrap();
         assert_eq!(back["spec"].get("minReadySeconds"), None);
-        root.keep_zeros(&mut back, &old);
-        assert_eq!(back, old);
-    }
 
-    #[test]
-    fn only_insignificant_zero_values_are_ignored() {
-        let root = builtin().root(&Gvk::new("apps", "v1", "StatefulSet")).unwrap();
-        let with = |field: serde_json::Value| {
-            json!({"spec": {"minReadySeconds": 5, "template": {"spec": {"containers": [{
-                "env": [{"valueFrom": {"resourceFieldRef": field}}]}]}}}})
-        };
-        let old = with(json!({"resource": "limits.cpu"}));
-        let mut new = with(json!({"resource": "limits.cpu", "divisor": "0"}));
-        new["spec"]["serviceName"] = json!("");
-        root.keep_zeros(&mut new, &old);
-        assert_eq!(new, old);
-        // These zeros are real changes: `replicas` is a pointer, and `minReadySeconds` was 5.
-        let changed = json!({"spec": {"replicas": 0, "minReadySeconds": 0}});
-        let mut new = changed.clone();
-        root.keep_zeros(&mut new, &old);
-        assert_eq!(new, changed);
+        let mut normalized = old.clone();
+        root.normalize(&mut normalized);
+        root.normalize(&mut back);
+        zeros::restore_unchanged(&mut back, &normalized, &old);
+        assert_eq!(back, old);
     }
 }

@@ -540,7 +540,7 @@ fn node_credentials(pki: &Arc<certificates::Pki>) -> Credentials {
 pub(super) fn token_signer(pki: &certificates::Pki) -> anyhow::Result<SignToken> {
     let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())
         .map_err(anyhow::Error::msg)?;
-    Ok(Arc::new(move |claims| signer.sign_payload(claims).map_err(Status::internal)))
+    Ok(Arc::new(move |claims| signer.sign(claims).map_err(Status::internal)))
 }
 
 fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {

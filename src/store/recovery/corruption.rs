@@ -5,14 +5,13 @@
 //! - *History* is not essential. A member without peers discards it, and watchers have to relist.
 //! - The *log* cannot be repaired. The member may have forgotten a committed entry or a vote, so
 //!   continuing under its id could violate Raft's safety. It refuses to start. The safe remedy is to
-//!   [`quarantine`] the data, join with a new id and remove the old member. That is an ordinary
+//!   move the data away, join with a new id and remove the old member. That is an ordinary
 //!   membership change, because the new id has never voted or acknowledged anything.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::store::config::Config;
-use crate::store::disk::lock::lock_data_dir;
 use crate::store::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::{Error, IoContext};
@@ -164,27 +163,15 @@ fn quarantine_path(dir: &Path) -> Result<PathBuf, Error> {
     })
 }
 
-/// Moves a store that cannot be opened into a subdirectory of `dir`, and returns its path. The master can
-/// then rejoin with a new member id. The directory must not be in use.
-pub fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
-    let _lock = lock_data_dir(dir)?;
-    move_to_quarantine(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
-}
-
 /// Moves only the Raft log into quarantine. The caller must hold the data directory's lock.
 pub(crate) fn quarantine_log(dir: &Path) -> Result<(), Error> {
-    move_to_quarantine(dir, &[JOURNAL_DIR, OLD_LOG_DIR]).map(drop)
-}
-
-fn move_to_quarantine(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
     let target = quarantine_path(dir)?;
     fs::create_dir(&target).io_context("create", &target)?;
 
-    for part in parts.iter().filter(|part| dir.join(part).exists()) {
+    for part in [JOURNAL_DIR, OLD_LOG_DIR].into_iter().filter(|part| dir.join(part).exists()) {
         let path = dir.join(part);
         fs::rename(&path, target.join(part)).io_context("quarantine", &path)?;
     }
 
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
-    Ok(target)
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)
 }

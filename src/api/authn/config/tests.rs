@@ -13,7 +13,7 @@ use serde_json::json;
 use super::*;
 use crate::api::authn::issuers::Issuers;
 use crate::api::authn::oidc::Fetch;
-use crate::api::authn::review::user_info;
+use crate::api::context::user_info;
 use crate::object::Value;
 use crate::object::patch::merge;
 use crate::stdx::clock::TokioClock;

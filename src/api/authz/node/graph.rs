@@ -17,7 +17,6 @@ use crate::object::stack::is_implied_claim;
 use crate::object::storage_class::NODE_ATTRIBUTE;
 use crate::object::well_known;
 use crate::object::{Value, meta};
-use crate::stdx::tasks::Tasks;
 use crate::store::{KeyRange, Keyspace, Store};
 
 /// The kind of an object that a pod refers to in its own namespace.
@@ -47,11 +46,6 @@ impl Graph {
     /// Creates a graph that reads the current pods of `objects` for each check.
     pub fn load(objects: SharedObjects) -> Self {
         Self { objects, index: OnceLock::new() }
-    }
-
-    /// Like [`Graph::load`], for shared use.
-    pub fn start(objects: SharedObjects, _tasks: &Tasks) -> Arc<Self> {
-        Arc::new(Self::load(objects))
     }
 
     /// Makes later checks find a node's pods through `index`, instead of reading a whole namespace.

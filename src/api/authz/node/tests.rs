@@ -233,8 +233,7 @@ async fn only_members_of_the_nodes_group_are_nodes() {
 #[tokio::test]
 async fn graph_tracks_created_and_deleted_pods() {
     let memory = Arc::new(fixture_objects());
-    let tasks = Tasks::new();
-    let graph = Graph::start(memory.clone(), &tasks);
+    let graph = Graph::load(memory.clone());
     let wait_until = async |expected: bool| {
         while graph.needs("n3", ReferenceKind::ServiceAccount, "ns", "late") != expected {
             tokio::task::yield_now().await;
@@ -244,5 +243,4 @@ async fn graph_tracks_created_and_deleted_pods() {
     wait_until(true).await;
     memory.remove("pods", "", "ns", "late");
     wait_until(false).await;
-    tasks.shutdown().await;
 }

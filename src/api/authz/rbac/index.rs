@@ -244,11 +244,6 @@ impl Index {
     }
 
     /// The rules of a role that a binding in `namespace` refers to.
-    pub fn role(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
-        self.resolve_role(kind, namespace, name).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::role`], with a typed error.
     pub(super) fn resolve_role(
         &self,
         kind: &str,

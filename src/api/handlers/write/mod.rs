@@ -70,17 +70,7 @@ pub(super) enum Form {
 }
 
 /// Stores a new object. `track` records the writer in managedFields.
-pub async fn create(
-    call: &Call,
-    body: &Value,
-    options: &WriteOptions,
-    track: Track<'_>,
-) -> Result<Written> {
-    create_owned(call, body.clone(), Form::Object, options, track).await
-}
-
-/// Like [`create`], without copying the object.
-pub(super) async fn create_owned(
+pub(super) async fn create(
     call: &Call,
     mut object: Value,
     form: Form,
@@ -366,12 +356,7 @@ pub struct Rules<'a> {
 pub type Next<'a> = &'a (dyn Fn(Option<&Value>) -> Result<Value> + Send + Sync);
 
 /// Updates the object named in the request, and retries after a conflicting write.
-pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Written> {
-    update_from(call, Form::Object, rules, next).await
-}
-
-/// Like [`update`], for a request of any form.
-pub(super) async fn update_from(
+pub(super) async fn update(
     call: &Call,
     form: Form,
     rules: &Rules<'_>,
@@ -449,7 +434,7 @@ async fn create_on_update(
     meta::remove(&mut body, &["metadata", "resourceVersion"]);
     prepare::check_name_and_namespace(call, &mut body)?;
 
-    let written = Box::pin(create_owned(&create, body, form, rules.options, rules.track)).await;
+    let written = Box::pin(self::create(&create, body, form, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {
         call.warn(text);
     }

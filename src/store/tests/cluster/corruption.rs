@@ -201,9 +201,6 @@ async fn member_with_a_corrupt_log_must_rejoin_with_a_new_id() {
     assert!(matches!(rejected, Err(Error::Corrupt(_))), "{rejected:?}");
     tasks.shutdown().await;
 
-    let quarantined = quarantine(&member_dir).unwrap();
-    assert!(quarantined.join("journal").is_dir() && quarantined.join("state").is_dir());
-    std::fs::rename(&member_dir, dir.path().join("4")).unwrap();
     let store = cluster.start_member(4).await;
     leader.add_learner(4).await.unwrap();
     leader.remove(corrupted).await.unwrap();

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::store::encoding::rows;
 use crate::store::raft::wire::PeerMessage;
+use crate::store::txn::VALUE_BYTES_MAX;
 use crate::store::*;
 
 const SPACE: Keyspace = Keyspace::Kubernetes;

@@ -73,7 +73,6 @@ async fn the_version_rises_only_with_every_member_and_then_prevents_rollback() {
     let before = read_files_recursively(&third);
     assert_version_unsupported(&cluster, 3).await;
     assert!(matches!(force_new_cluster(&third), Err(Error::UnsupportedVersion(_))));
-    assert!(matches!(quarantine(&third), Err(Error::UnsupportedVersion(_))));
     assert!(read_files_recursively(&third) == before, "the directory was changed");
     std::fs::remove_file(third.join(MARKER)).unwrap();
     assert_version_unsupported(&cluster, 3).await;
