@@ -54,6 +54,7 @@ pub(crate) use paths::LocalPaths;
 pub(crate) use paths::{admin_kubeconfig_path, snapshot_passphrase_path};
 pub(crate) use server::ServerOptions;
 pub(crate) use shown::shown_flags;
+#[cfg(test)]
 pub(crate) use snapshots::SnapshotSchedule;
 
 /// The default configuration file.

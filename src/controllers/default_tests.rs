@@ -39,12 +39,7 @@ impl Cluster {
 
         let mut context = context_for(&server, clock, &tasks);
         context.kinds = Arc::new(|| vec![served::<Pod>(), served::<ConfigMap>()]);
-        run_with_options(
-            &context,
-            OptionalControllers::default(),
-            ControllerOptions::default(),
-            &tasks,
-        );
+        run(&context, OptionalControllers::default(), ControllerOptions::default(), &tasks);
         wait(1).await;
         Self { server, _tasks: tasks }
     }

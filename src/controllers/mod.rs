@@ -87,8 +87,8 @@ use crate::stdx::tasks::Tasks;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 
+pub(crate) use certificates::Sign;
 pub(crate) use certificates::serving as kubelet_serving;
-pub(crate) use certificates::{IDENTITY_KEY, Sign};
 pub(crate) use context::ClientFor;
 pub use context::ManagerContext;
 pub(crate) use discovery::Kinds;
@@ -310,7 +310,7 @@ fn workload_controllers(context: &ManagerContext, options: ControllerOptions) ->
 }
 
 /// Runs the enabled controllers until `tasks` shut down. The caller is responsible for leader election.
-pub fn run_with_options(
+pub fn run(
     context: &ManagerContext,
     optional: OptionalControllers,
     options: ControllerOptions,

@@ -8,7 +8,7 @@ use super::kubernetes_service::KubernetesService;
 use super::namespace::NamespaceController;
 use super::options::ControllerOptions;
 use super::registration::{ACCOUNTS, Entry, entry};
-use super::{API_SERVER, COLLECTOR, OptionalControllers, run_with_options, volumes};
+use super::{API_SERVER, COLLECTOR, OptionalControllers, run, volumes};
 use crate::stdx::tasks::Tasks;
 
 /// Which controllers a test server runs.
@@ -32,7 +32,7 @@ impl TestControllers {
                 cron_jobs: true,
                 failover_after: None,
             };
-            return run_with_options(context, optional, ControllerOptions::default(), tasks);
+            return run(context, optional, ControllerOptions::default(), tasks);
         }
 
         let service =

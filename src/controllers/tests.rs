@@ -58,12 +58,7 @@ impl Cluster {
         let tasks = Tasks::new();
         let server = FakeServer::new(clock.clone());
         let context = context_for(&server, clock, &tasks);
-        run_with_options(
-            &context,
-            OptionalControllers::default(),
-            ControllerOptions::default(),
-            &tasks,
-        );
+        run(&context, OptionalControllers::default(), ControllerOptions::default(), &tasks);
 
         let cluster = Self { server, tasks };
         cluster.put_node("n");

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 
+use super::common::handlers;
 use crate::object::status::Result;
 use crate::object::time;
 use crate::object::well_known::{SYSTEM_NAMESPACE, secret_type};
@@ -55,10 +56,7 @@ impl Controller for TokenCleaner {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let queue = queue.clone();
-        vec![self.tokens.subscribe(move |event| {
-            event.new.into_iter().for_each(|token| queue.add(token.key()));
-        })]
+        vec![handlers::enqueue_self(&self.tokens, queue)]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 
@@ -296,30 +295,6 @@ impl Pass {
     pub(crate) async fn apply_each(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
         let writes = changes.into_iter().map(|change| self.apply(change));
         futures::stream::iter(writes).buffered(CONCURRENT_WRITES_MAX).collect().await
-    }
-
-    /// Applies independent changes in batches of 1, 2, 4, … and stops after a batch with a failure, since
-    /// the remaining requests would probably fail too (upstream's `slowStartBatch`). Returns the results
-    /// of the attempted changes.
-    pub(crate) async fn slow_start(&self, changes: Vec<Change>) -> Vec<Result<Value>> {
-        let mut changes = changes.into_iter();
-        let mut responses = Vec::with_capacity(changes.len());
-        let mut batch = 1;
-
-        while changes.len() > 0 {
-            let writes = changes.by_ref().take(batch).map(|change| self.apply(change));
-            let results = join_all(writes.collect::<Vec<_>>()).await;
-            let failed = results.iter().any(Result::is_err);
-
-            responses.extend(results);
-            if failed {
-                break;
-            }
-
-            batch = (batch * 2).min(CONCURRENT_WRITES_MAX);
-        }
-
-        responses
     }
 
     /// Records an event.

@@ -2,7 +2,7 @@
 //! A key is processed by one worker at a time.
 //!
 //! It holds keys, not events: a worker reads the latest state, so many changes cost one reconcile. When
-//! the queue is full, new keys are dropped and counted; the next resync enqueues them again.
+//! the queue is full, new keys are dropped; the next resync enqueues them again.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::Hash;
@@ -42,7 +42,6 @@ struct State<K> {
     delayed: BTreeSet<(Instant, K)>,
     due: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
-    dropped: u64,
     adds: u64,
     retries: u64,
 }
@@ -119,7 +118,6 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             delayed: BTreeSet::new(),
             due: HashMap::new(),
             failures: HashMap::new(),
-            dropped: 0,
             adds: 0,
             retries: 0,
         };
@@ -183,10 +181,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             Some(scheduled) => {
                 state.delayed.remove(&(scheduled, key.clone()));
             }
-            None if state.due.len() >= QUEUE_KEYS_MAX => {
-                state.dropped += 1;
-                return;
-            }
+            None if state.due.len() >= QUEUE_KEYS_MAX => return,
             None => {}
         }
 
@@ -298,11 +293,6 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
-
-    /// The number of keys dropped because the queue was full.
-    pub(crate) fn dropped_key_count(&self) -> u64 {
-        self.inner.state.lock().dropped
-    }
 }
 
 impl<K: Clone + Ord + Hash> State<K> {
@@ -311,7 +301,6 @@ impl<K: Clone + Ord + Hash> State<K> {
             return false;
         }
         if self.dirty.len() >= QUEUE_KEYS_MAX {
-            self.dropped += 1;
             return false;
         }
 

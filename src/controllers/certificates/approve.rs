@@ -19,8 +19,9 @@ use super::{
     KUBELET_CLIENT, has_condition, is_issued, kubelet_client_error, parse, requested_key_usages,
 };
 use crate::client::{Target, WriteOptions};
+use crate::controllers::common::handlers;
 use crate::object::csr::SigningRequest;
-pub(crate) use crate::object::node_identity::IDENTITY_KEY;
+use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::Result;
 use crate::object::well_known::NODE_USER_PREFIX;
 use crate::object::{Gvr, meta};
@@ -175,12 +176,9 @@ impl Controller for Approver {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let of_requests = queue.clone();
         let of_nodes = queue.clone();
         vec![
-            self.requests.subscribe(move |event| {
-                event.new.into_iter().for_each(|request| of_requests.add(request.key()));
-            }),
+            handlers::enqueue_self(&self.requests, queue),
             self.nodes.subscribe(move |event| {
                 if let (Some(node), None) | (None, Some(node)) = (event.old, event.new) {
                     of_nodes.add(ObjectKey::new(NODE, node.name()));

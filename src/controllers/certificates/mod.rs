@@ -15,7 +15,7 @@ pub(crate) mod trust_bundle;
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
-pub(crate) use approve::{Approver, IDENTITY_KEY};
+pub(crate) use approve::Approver;
 pub(crate) use clean::Cleaner;
 pub(super) use pod_requests::PodRequestCleaner;
 pub(crate) use sign::{Sign, Signer};

@@ -12,7 +12,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 
 use super::{approve, has_condition, has_usages, parse, requested_key_usages};
-use crate::controllers::common::node_addresses;
+use crate::controllers::common::{handlers, node_addresses};
 use crate::controllers::{ACCOUNTS, ManagerContext};
 use crate::object::node_identity::SERVING_SIGNER as SIGNER;
 use crate::object::status::Result;
@@ -106,13 +106,10 @@ impl Controller for Approver {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let of_requests = queue.clone();
         let of_nodes = queue.clone();
         let requests = self.requests.clone();
         vec![
-            self.requests.subscribe(move |event| {
-                event.new.into_iter().for_each(|request| of_requests.add(request.key()));
-            }),
+            handlers::enqueue_self(&self.requests, queue),
             // A CSR may arrive before its Node exists or reports its new address, so also watch Nodes.
             self.nodes.subscribe(move |event| {
                 let [old, new] = [event.old, event.new].map(|node| internal_ips(node?));

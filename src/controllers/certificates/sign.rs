@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::{KUBELET_CLIENT, has_condition, has_usages, is_issued, kubelet_client_error};
 use super::{parse, requested_key_usages};
+use crate::controllers::common::handlers;
 use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
 use crate::object::well_known::{NODE_USER_PREFIX, signer};
@@ -113,10 +114,7 @@ impl Controller for Signer {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let queue = queue.clone();
-        vec![self.requests.subscribe(move |event| {
-            event.new.into_iter().for_each(|request| queue.add(request.key()));
-        })]
+        vec![handlers::enqueue_self(&self.requests, queue)]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {

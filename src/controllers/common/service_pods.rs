@@ -243,13 +243,16 @@ pub fn services_of(services: &Informer<Service>, pod: &CachedPod) -> Vec<ObjectK
     found.iter().map(|service| service.key()).collect()
 }
 
-/// Registers handlers that enqueue a Service when it or one of its endpoints changes. All events are
-/// batched, so that under load even a new Service is written once, with its pods.
+/// Registers handlers that enqueue a Service when it or one of its endpoints changes. The events of
+/// Services and pods are batched, so that under load even a new Service is written once, with its pods.
 pub fn watch(
     services: &Informer<Service>,
     pods: &Informer<CachedPod>,
+    nodes: &Informer<Node>,
     queue: &Queue<ObjectKey>,
 ) -> Vec<Subscription> {
+    let of_hosts = watch_hosts(services, pods, nodes, queue);
+
     let own = queue.clone();
     let of_services = services.subscribe_to_changes(move |event| {
         event.newest().into_iter().for_each(|service| own.add_batched(service.key()));
@@ -272,12 +275,12 @@ pub fn watch(
         keys.into_iter().for_each(|key| queue.add_batched(key));
     });
 
-    vec![of_services, of_pods]
+    vec![of_services, of_pods, of_hosts]
 }
 
 /// Registers a handler that enqueues the Services of a node's pods when its host becomes unreachable or
 /// reachable. `pods` needs the index by node.
-pub fn watch_hosts(
+fn watch_hosts(
     services: &Informer<Service>,
     pods: &Informer<CachedPod>,
     nodes: &Informer<Node>,

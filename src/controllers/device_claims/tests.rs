@@ -107,8 +107,8 @@ async fn templates_and_slices_are_not_watched_without_claims() {
     cluster.put::<CachedPod>("plain", json!({"spec": {"containers": []}}));
     pass_seconds(1).await;
 
-    assert!(cluster.informers.for_resource(&ResourceSlice::gvr()).is_none());
-    assert!(cluster.informers.for_resource(&ResourceClaimTemplate::gvr()).is_none());
+    assert!(cluster.informers.all_for_resource(&ResourceSlice::gvr()).is_empty());
+    assert!(cluster.informers.all_for_resource(&ResourceClaimTemplate::gvr()).is_empty());
     cluster.stop_at_rest().await;
 }
 

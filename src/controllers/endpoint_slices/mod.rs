@@ -444,13 +444,7 @@ impl Controller for EndpointSliceController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
-        subscriptions.push(service_pods::watch_hosts(
-            &self.services,
-            &self.pods,
-            &self.nodes,
-            queue,
-        ));
+        let mut subscriptions = service_pods::watch(&self.services, &self.pods, &self.nodes, queue);
 
         let own = queue.clone();
         let updates = self.updates.clone();

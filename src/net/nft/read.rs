@@ -4,9 +4,8 @@
 //! ruleset. The FORWARD chain is also listed before it is modified.
 
 use super::ruleset::TableId;
-use super::{Data, SUBSYSTEM, family_number, kind};
+use super::{Data, SUBSYSTEM, kind};
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
-use crate::stdx::net::ip::Family;
 
 /// Encodes a rule comment as user data, as nft does: type 0, length, NUL-terminated text.
 pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
@@ -20,12 +19,7 @@ pub(super) fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_
     attrs(payload.get(4..).unwrap_or(&[]))
 }
 
-/// Returns the name of the table that a notification refers to, if the table is of `family`.
-pub(super) fn table_in(family: Family, payload: &[u8]) -> Option<&str> {
-    table_name(payload).filter(|_| payload.first() == Some(&family_number(family)))
-}
-
-/// Like [`table_in`], for a table of any family.
+/// Returns the name of the table that a notification refers to.
 pub(crate) fn table_name(payload: &[u8]) -> Option<&str> {
     Some(payload_attributes(payload).find(|attr| attr.kind == 1)?.text())
 }

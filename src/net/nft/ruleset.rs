@@ -117,11 +117,6 @@ pub(crate) fn active_tables(socket: &mut Socket) -> Result<Vec<TableId>> {
 }
 
 impl TableId {
-    /// Returns the ID of a table in the family `ip`.
-    pub(crate) fn ip(name: &str) -> Self {
-        Self::of(Family::V4, name)
-    }
-
     pub(crate) fn of(family: Family, name: &str) -> Self {
         Self { family: family_number(family), name: name.to_owned() }
     }

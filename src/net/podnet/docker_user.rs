@@ -66,7 +66,7 @@ fn needed_rules(family: Family) -> &'static [Rule] {
 
 /// The firewall backend that contains DOCKER-USER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backend {
+enum Backend {
     /// nftables, including iptables-nft.
     Nftables,
     /// Legacy x_tables.
@@ -75,17 +75,18 @@ pub enum Backend {
 
 /// Our rules in the `filter` table of one family. The methods block.
 #[derive(Clone, Copy)]
-pub(crate) struct ForwardRules {
+pub struct ForwardRules {
     family: Family,
 }
 
 impl ForwardRules {
-    pub(crate) fn of(family: Family) -> Self {
+    /// Returns the rules of `family`.
+    pub fn of(family: Family) -> Self {
         Self { family }
     }
 
     /// Adds the missing rules. Returns whether anything changed.
-    pub(crate) fn ensure(self) -> anyhow::Result<bool> {
+    pub fn ensure(self) -> anyhow::Result<bool> {
         let changed = self.ensure_nft()?;
         Ok(ensure_legacy(self.family)? || changed)
     }
@@ -124,37 +125,6 @@ pub(crate) fn list_legacy_rules(family: Family) -> anyhow::Result<Option<String>
     if exists { run_iptables_legacy(family, &["-S"]) } else { Ok(None) }
 }
 
-/// Returns the backends that have a DOCKER-USER chain for IPv4.
-pub fn backends() -> anyhow::Result<Vec<Backend>> {
-    let mut found = Vec::new();
-    if TableId::ip(TABLE)
-        .chain_names(&mut Socket::open()?)?
-        .iter()
-        .any(|chain| chain == DOCKER_USER)
-    {
-        found.push(Backend::Nftables);
-    }
-    if list_legacy_rules(Family::V4)?.is_some_and(|listing| has_line(&listing, "-N DOCKER-USER")) {
-        found.push(Backend::Legacy);
-    }
-    Ok(found)
-}
-
-/// Adds clusterd's missing IPv4 rules. Returns whether anything changed.
-pub fn ensure() -> anyhow::Result<bool> {
-    ForwardRules::of(Family::V4).ensure()
-}
-
-/// Like [`ensure`], in nftables only.
-pub(crate) fn ensure_nft() -> anyhow::Result<bool> {
-    ForwardRules::of(Family::V4).ensure_nft()
-}
-
-/// Like [`ensure`], in legacy x_tables only.
-pub(crate) fn ensure_before_pod() -> anyhow::Result<()> {
-    ForwardRules::of(Family::V4).ensure_before_pod()
-}
-
 /// Removes clusterd's rules of both families.
 pub fn remove() -> anyhow::Result<()> {
     for family in Family::ALL {
@@ -166,13 +136,8 @@ pub fn remove() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the number of our rules.
-pub fn count() -> anyhow::Result<usize> {
-    Ok(count_by_chain()?.values().sum())
-}
-
 /// Returns the number of our rules in each chain that has any.
-pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> {
+pub fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> {
     let mut socket = Socket::open()?;
     let mut counts = BTreeMap::new();
 

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -113,8 +112,7 @@ pub(crate) type SharedLeases = Arc<Mutex<BTreeMap<IpAddr, PodLease>>>;
 pub(crate) struct Allocator {
     directory: PathBuf,
     leases: BTreeMap<IpAddr, PodLease>,
-    /// The released `Ipam` is unwind safe. No change of this map can be left half done.
-    pub(super) shared: AssertUnwindSafe<SharedLeases>,
+    pub(super) shared: SharedLeases,
     /// The most recently allocated addresses. Allocation is round-robin from here, to delay address reuse.
     last: BTreeMap<Family, IpAddr>,
 }

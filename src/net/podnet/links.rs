@@ -15,7 +15,6 @@ use netlink_packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkMessage,
     State,
 };
-use netlink_packet_route::route::RouteAttribute;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, MulticastGroup};
 
 use crate::net::host_files::read_or_empty;
@@ -250,29 +249,6 @@ impl LinkMonitor {
             parse_link(message).is_some_and(|link| link.index == index && link.running)
         })
     }
-}
-
-/// Returns whether a notification may affect the routes to other nodes: a change to a non-pod link, or
-/// the deletion of one of our gateway routes.
-pub(crate) fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
-    match message {
-        RouteNetlinkMessage::NewLink(entry) | RouteNetlinkMessage::DelLink(entry) => {
-            !is_pod_link(entry)
-        }
-        RouteNetlinkMessage::DelRoute(entry) => {
-            u8::from(entry.header.protocol) == ROUTE_PROTOCOL
-                && entry.attributes.iter().any(|attr| matches!(attr, RouteAttribute::Gateway(_)))
-        }
-        _ => false,
-    }
-}
-
-fn is_pod_link(entry: &LinkMessage) -> bool {
-    let name = entry.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::IfName(name) => Some(name.as_str()),
-        _ => None,
-    });
-    name.is_some_and(is_pod_link_name)
 }
 
 fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {

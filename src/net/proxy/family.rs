@@ -131,7 +131,7 @@ impl FamilyProxy {
         let family = self.family();
         let node = &self.node;
         let plan = |in_use: &BTreeSet<Frontend>| match state {
-            Some(state) => planner::plan_in_zone(state, node, zone, reserved, in_use),
+            Some(state) => planner::plan(state, node, zone, reserved, in_use),
             None => Elements::new(),
         };
 

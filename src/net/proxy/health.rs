@@ -62,21 +62,12 @@ struct ServiceHealth {
 impl HealthChecks {
     /// Creates an empty set of health check servers, which will run in the task group `tasks`.
     pub(in crate::net) fn for_node(tasks: &Tasks, config: &NetworkConfig) -> Self {
-        Self::for_families(tasks, config.node_name.clone(), config.stacks.families())
-    }
-
-    pub(super) fn for_families(
-        tasks: &Tasks,
-        node_name: String,
-        families: DualStack<Family>,
-    ) -> Self {
-        let healthy = Arc::new(AtomicBool::new(false));
         Self {
             data_plane: tasks.data_plane(),
-            node_name,
-            families,
+            node_name: config.node_name.clone(),
+            families: config.stacks.families(),
             checks: Mutex::default(),
-            healthy,
+            healthy: Arc::default(),
         }
     }
 

@@ -69,23 +69,20 @@ impl Proxy {
     /// Installs the static rules of each family. Elements left by a previous process keep working until the
     /// first [`Proxy::sync`].
     pub fn for_node(config: &NetworkConfig) -> anyhow::Result<Self> {
-        let mut proxy = Self::without_families().context("failed to set up nftables")?;
-        for stack in config.stacks.iter() {
-            proxy.add_stack(config, stack)?;
-        }
-
-        Ok(proxy)
-    }
-
-    fn without_families() -> Result<Self> {
-        Ok(Self {
-            socket: Socket::open()?,
+        let mut proxy = Self {
+            socket: Socket::open().context("failed to set up nftables")?,
             families: Vec::new(),
             zone: None,
             reserved: ReservedPorts::default(),
             waiting: BTreeMap::new(),
             retry_at: None,
-        })
+        };
+
+        for stack in config.stacks.iter() {
+            proxy.add_stack(config, stack)?;
+        }
+
+        Ok(proxy)
     }
 
     fn add_stack(&mut self, config: &NetworkConfig, stack: IpStack) -> anyhow::Result<()> {
@@ -106,12 +103,9 @@ impl Proxy {
             has_cni: config.uses_cni(),
             has_other_proxy: !config.has_proxy,
         };
-        self.add_family(layout, node, ipvs)
-            .with_context(|| format!("failed to set up nftables for {family}"))
-    }
+        let kernel = KernelTable::open(&mut self.socket, layout)
+            .with_context(|| format!("failed to set up nftables for {family}"))?;
 
-    fn add_family(&mut self, layout: Layout, node: NodeInfo, ipvs: Option<IpvsSync>) -> Result<()> {
-        let kernel = KernelTable::open(&mut self.socket, layout)?;
         self.families.push(FamilyProxy::new(node, kernel, ipvs));
         Ok(())
     }
@@ -186,13 +180,8 @@ impl Proxy {
         }
     }
 
-    /// Sets the node addresses and ports that Services may not claim. The caller must pass affected
-    /// Services to the next [`Proxy::sync`].
-    pub(crate) fn set_reserved(&mut self, reserved: ReservedPorts) {
-        self.reserved = reserved;
-    }
-
-    /// Like [`Proxy::set_reserved`], with only the reservations that began (true) or ended.
+    /// Records the node addresses and ports that Services may no longer use (true), or may use again. The
+    /// caller must pass affected Services to the next [`Proxy::sync`].
     pub(crate) fn change_reserved(&mut self, changes: BTreeMap<Reservation, bool>) {
         for (reservation, is_reserved) in changes {
             self.reserved.set(reservation, is_reserved);

@@ -91,11 +91,6 @@ impl Informers {
         informer
     }
 
-    /// Returns the shared informer of a resource, if one was started.
-    pub(crate) fn for_resource(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
-        self.all_for_resource(gvr).pop()
-    }
-
     /// Returns the shared informers of a resource: one for each type as which it is cached.
     pub(crate) fn all_for_resource(&self, gvr: &Gvr) -> Vec<Arc<dyn CacheSync>> {
         self.inner.started.lock().by_resource.get(gvr).cloned().unwrap_or_default()

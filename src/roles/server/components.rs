@@ -325,7 +325,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         cron_jobs: !deps.options.is_rehearsal,
         failover_after: deps.options.failover.failover_after,
     };
-    controllers::run_with_options(&context, optional, deps.options.controllers, tasks);
+    controllers::run(&context, optional, deps.options.controllers, tasks);
 
     if !deps.options.disable.contains(disable::QUEUES) {
         controllers::queues::start(&context, tasks);

@@ -107,7 +107,7 @@ impl LiveScheduler {
 async fn pods_without_claims_start_no_informer() {
     let world = start(on_buses(&[0]));
     assert_eq!(world.place("plain", "1", json!({})).await.len(), 1);
-    assert!(world.context.informers.for_resource(&ResourceSlice::gvr()).is_none());
+    assert!(world.context.informers.all_for_resource(&ResourceSlice::gvr()).is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -49,7 +49,7 @@ fn start(server: &Server, tasks: &Tasks) {
         pod_cidrs: crate::support::pod_cidrs(),
         sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
     };
-    controllers::run_with_options(&context, Default::default(), Default::default(), tasks);
+    controllers::run(&context, Default::default(), Default::default(), tasks);
 }
 
 /// Polls an object until `predicate` holds, and returns it.

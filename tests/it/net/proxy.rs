@@ -13,6 +13,7 @@ use clusterd::net::podnet::docker_user;
 use clusterd::net::proxy::{Proxy, ServiceState, remove_tables};
 use clusterd::reconcile::ObjectKey;
 use clusterd::stdx::clock::SystemClock;
+use clusterd::stdx::net::ip::Family;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
@@ -375,6 +376,14 @@ fn thousands_of_services_fit_one_transaction() {
     assert_eq!(count(), 0);
 }
 
+fn ensure_forward_rules() -> anyhow::Result<bool> {
+    docker_user::ForwardRules::of(Family::V4).ensure()
+}
+
+fn count_forward_rules() -> anyhow::Result<usize> {
+    Ok(docker_user::count_by_chain()?.values().sum())
+}
+
 #[test]
 fn pod_traffic_passes_a_drop_policy_without_docker_user() {
     for program in ["iptables-nft", "iptables-legacy"] {
@@ -385,17 +394,17 @@ fn pod_traffic_passes_a_drop_policy_without_docker_user() {
         let iptables =
             |line: &'static str| host.run(move || command(&format!("{program} -w {line}")));
         iptables("-P FORWARD ACCEPT");
-        assert!(!host.run(docker_user::ensure).unwrap(), "{program}: nothing drops");
+        assert!(!host.run(ensure_forward_rules).unwrap(), "{program}: nothing drops");
         iptables("-P FORWARD DROP");
-        assert!(host.run(docker_user::ensure).unwrap(), "{program}");
-        assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
+        assert!(host.run(ensure_forward_rules).unwrap(), "{program}");
+        assert!(!host.run(ensure_forward_rules).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
         // The rules stay behind the jump to the user's rules, wherever that is added.
         iptables("-N DOCKER-USER");
         iptables("-A FORWARD -i docker0 -j DOCKER-USER");
-        assert!(!host.run(docker_user::ensure).unwrap(), "{program}: pods do not reach the chain");
+        assert!(!host.run(ensure_forward_rules).unwrap(), "{program}: pods do not reach the chain");
         iptables("-A FORWARD -j DOCKER-USER");
-        assert!(host.run(docker_user::ensure).unwrap());
+        assert!(host.run(ensure_forward_rules).unwrap());
         let listed = iptables("-S FORWARD");
         let (before, after) = listed.split_once("-A FORWARD -j DOCKER-USER").unwrap();
         assert!(!before.contains("cld"), "{listed}");
@@ -403,7 +412,7 @@ fn pod_traffic_passes_a_drop_policy_without_docker_user() {
 
         // Release 0.4.0 kept its rules in DOCKER-USER.
         iptables("-I DOCKER-USER -o cld+ -m comment --comment clusterd -j ACCEPT");
-        assert!(host.run(docker_user::ensure).unwrap(), "{program}");
+        assert!(host.run(ensure_forward_rules).unwrap(), "{program}");
         assert_eq!(iptables("-S DOCKER-USER").matches("clusterd").count(), 0);
         assert_refused(fetch(&client, format!("{one}:8080")));
     }
@@ -426,8 +435,8 @@ fn pod_traffic_passes_dockers_drop_policy() {
                 command(&format!("{program} -w {line}"));
             }
         });
-        assert!(host.run(docker_user::ensure).unwrap(), "{program}");
-        assert!(!host.run(docker_user::ensure).unwrap(), "a second time changes nothing");
+        assert!(host.run(ensure_forward_rules).unwrap(), "{program}");
+        assert!(!host.run(ensure_forward_rules).unwrap(), "a second time changes nothing");
         assert_refused(fetch(&client, format!("{one}:8080")));
         let listed = host.run(move || command(&format!("{program} -w -S FORWARD")));
         assert!(listed.contains("-i cld+") && listed.contains("-o cld+"), "{listed}");
@@ -439,13 +448,13 @@ fn pod_traffic_passes_dockers_drop_policy() {
             move || std::process::Command::new("sh").args(["-c", &script]).status().unwrap();
         assert!(host.run(restore).success());
         assert!(
-            !host.run(docker_user::ensure).unwrap(),
+            !host.run(ensure_forward_rules).unwrap(),
             "{program}: restored rules are still ours"
         );
 
-        assert_eq!(host.run(docker_user::count).unwrap(), 4);
+        assert_eq!(host.run(count_forward_rules).unwrap(), 4);
         host.run(docker_user::remove).unwrap();
-        assert_eq!(host.run(docker_user::count).unwrap(), 0);
+        assert_eq!(host.run(count_forward_rules).unwrap(), 0);
         let listed = host.run(move || command(&format!("{program} -w -S FORWARD")));
         assert!(!listed.contains("cld"), "{listed}");
     }

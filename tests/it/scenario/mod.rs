@@ -87,7 +87,7 @@ impl World {
             pod_cidrs: crate::support::pod_cidrs(),
             sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
         };
-        controllers::run_with_options(&context, Default::default(), Default::default(), &tasks);
+        controllers::run(&context, Default::default(), Default::default(), &tasks);
         let nodes = node::Nodes::start(&server, &informers, &clock, &tasks);
         let client_of_scheduler = server.client_as(scheduler::run::USER);
         let scheduling = scheduler::run::Context { client: client_of_scheduler, informers, clock };

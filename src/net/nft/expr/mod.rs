@@ -475,13 +475,6 @@ impl<'a> Expr<'a> {
         })
     }
 
-    /// Deletes a key from a dynamic map. The kernel requires a value register but ignores it.
-    pub(crate) fn delete_from_map(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
-        self.push_expression("dynset", |data| {
-            data.text(1, map).be32(3, 2).be32(4, key).be32(5, value);
-        })
-    }
-
     /// DNATs to the address and port held in two registers.
     pub(crate) fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
         let family = family_number(self.family);

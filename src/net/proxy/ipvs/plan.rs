@@ -181,7 +181,8 @@ mod tests {
             slices: vec![Arc::new(serde_json::from_value(slice).unwrap())],
         };
         let node = NodeInfo { name: "here".into(), dns: [10, 43, 0, 10].into() };
-        let elements = planner::plan(&state, &node, &ReservedPorts::default());
+        let elements =
+            planner::plan(&state, &node, None, &ReservedPorts::default(), &Default::default());
         let mut table = Table::default();
         table.set(ObjectKey::new("default", "web"), elements, &mut Delta::new());
         table

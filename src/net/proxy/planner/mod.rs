@@ -228,14 +228,9 @@ pub type ElementKey = (Set, Vec<u8>);
 /// Set elements with their values.
 pub(crate) type Elements = BTreeMap<ElementKey, Value>;
 
-/// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
-pub(crate) fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
-    plan_in_zone(state, node, None, reserved, &BTreeSet::new())
-}
-
-/// Like [`plan`], for a node that may be in a zone. It also skips the frontends in `in_use`, which
-/// programs of the host have.
-pub(super) fn plan_in_zone(
+/// Returns the nftables set elements of one Service. It skips reserved node addresses and ports, and the
+/// frontends in `in_use`, which programs of the host have.
+pub(super) fn plan(
     state: &ServiceState,
     node: &NodeInfo,
     zone: Option<&str>,

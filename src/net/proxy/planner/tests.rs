@@ -7,6 +7,10 @@ fn test_node_info() -> NodeInfo {
     NodeInfo { name: "here".into(), dns: [10, 43, 0, 10].into() }
 }
 
+fn elements_of(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
+    plan(state, node, None, reserved, &BTreeSet::new())
+}
+
 fn test_service(spec: serde_json::Value) -> Arc<Service> {
     let metadata = json!({"name": "web", "namespace": "default"});
     Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
@@ -46,7 +50,7 @@ fn format_elements(elements: &Elements) -> Vec<String> {
 fn planned_element_lines(spec: serde_json::Value, endpoints: serde_json::Value) -> Vec<String> {
     let state =
         ServiceState { service: test_service(spec), slices: vec![test_endpoint_slice(endpoints)] };
-    format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()))
+    format_elements(&elements_of(&state, &test_node_info(), &ReservedPorts::default()))
 }
 
 #[test]
@@ -56,7 +60,7 @@ fn all_ports_of_an_annotated_service_are_one_frontend_per_protocol() {
         Some([(ALL_PORTS.to_owned(), "true".to_owned())].into());
     let slices = vec![test_endpoint_slice(json!([{"addresses": ["10.42.0.2"]}]))];
     let state = ServiceState { service, slices };
-    let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
+    let lines = format_elements(&elements_of(&state, &test_node_info(), &ReservedPorts::default()));
     let frontends: Vec<_> = lines.iter().filter(|line| line.starts_with("services")).collect();
     let line = |protocol| format!("services 10.43.1.1.{protocol}.0.0.0.0.0.0.0 pick-1");
     assert_eq!(frontends, [&line(6), &line(17), &line(132)]);
@@ -70,7 +74,8 @@ fn a_service_of_a_stack_leads_to_unhealthy_pods_only_if_it_has_no_healthy_one() 
         Arc::make_mut(&mut service).metadata.labels = Some([(label.into(), "shop".into())].into());
         let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
 
-        let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
+        let lines =
+            format_elements(&elements_of(&state, &test_node_info(), &ReservedPorts::default()));
         let targets =
             lines.iter().filter_map(|line| line.rsplit(' ').next()?.strip_suffix(":8080"));
         targets.map(str::to_owned).collect::<Vec<_>>()
@@ -228,7 +233,7 @@ fn load_balancer_has_ingress_frontends_and_a_health_check() {
         {"addresses": ["10.42.1.2"], "nodeName": "there"}]);
     let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
     assert_eq!(health_check(&state, "here", Family::V4), Some((32_000, 1)));
-    let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
+    let lines = format_elements(&elements_of(&state, &test_node_info(), &ReservedPorts::default()));
     let pick = "services 192.0.2.1.6.0.0.0.0.80.0.0 pick-2-local-1-ranged";
     assert!(lines.contains(&pick.to_owned()), "{lines:?}");
     let allowed = "allowed 192.0.2.1.6.0.0.0.0.80.0.0.10.0.0.0.8.0.0.0";
@@ -251,7 +256,7 @@ fn external_ips_cannot_claim_reserved_node_ports() {
         "ports": [{"port": 80}, {"port": 22}, {"port": 6443}, {"port": 10250}, {"port": 8472},
             {"port": 8472, "protocol": "UDP"}]});
     let state = ServiceState { service: test_service(spec), slices: Vec::new() };
-    let lines = format_elements(&plan(&state, &test_node_info(), &reserved));
+    let lines = format_elements(&elements_of(&state, &test_node_info(), &reserved));
     let count = |address: &str| {
         let start = format!("refused {address}.");
         lines.iter().filter(|line| line.starts_with(&start)).count()
@@ -303,7 +308,7 @@ fn a_slice_with_the_headless_label_gets_no_traffic() {
     Arc::make_mut(&mut slice).metadata.labels = Some(labels.into());
 
     let state = ServiceState { service: test_service(spec.clone()), slices: vec![slice] };
-    let elements = plan(&state, &test_node_info(), &ReservedPorts::default());
+    let elements = elements_of(&state, &test_node_info(), &ReservedPorts::default());
     assert_eq!(format_elements(&elements), planned_element_lines(spec, json!([])));
 }
 
@@ -323,7 +328,7 @@ fn format_frontends(elements: &Elements, family: Family) -> Vec<String> {
 
 fn ipv6_frontends(state: &ServiceState, reserved: &ReservedPorts) -> Vec<String> {
     let node = NodeInfo { name: "here".into(), dns: "fd00:43::a".parse().unwrap() };
-    format_frontends(&plan(state, &node, reserved), Family::V6)
+    format_frontends(&elements_of(state, &node, reserved), Family::V6)
 }
 
 #[test]
@@ -343,7 +348,7 @@ fn each_family_has_its_own_addresses_endpoints_and_source_ranges() {
 
     let reserved = ReservedPorts::default();
     assert_eq!(
-        format_frontends(&plan(&state, &test_node_info(), &reserved), Family::V4),
+        format_frontends(&elements_of(&state, &test_node_info(), &reserved), Family::V4),
         ["10.43.1.1:80 pick-1", "192.0.2.1:80 pick-1-ranged", "0.0.0.0:30080 node-1"]
     );
     assert_eq!(

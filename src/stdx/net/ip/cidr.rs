@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
-use super::{Family, HasFamily, to_ipv4, to_number};
+use super::{Family, HasFamily, to_number};
 
 /// A range of addresses, such as `10.42.0.0/16` or `fd00:42::/56`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -22,6 +22,7 @@ pub enum ParseDualStackError<E> {
 }
 
 impl<T: HasFamily + Copy> DualStack<T> {
+    /// Returns a setting that has a value for only one family.
     pub fn single(primary: T) -> Self {
         Self { primary, secondary: None }
     }

@@ -12,7 +12,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
+    /// IPv4.
     V4,
+    /// IPv6.
     V6,
 }
 
@@ -75,6 +77,7 @@ impl fmt::Display for Family {
 
 /// A value that belongs to one family.
 pub trait HasFamily {
+    /// Returns the family of this value.
     fn family(&self) -> Family;
 }
 
@@ -121,14 +124,6 @@ pub(crate) fn from_octets(octets: &[u8]) -> Option<IpAddr> {
     match <[u8; 4]>::try_from(octets) {
         Ok(octets) => Some(octets.into()),
         Err(_) => <[u8; 16]>::try_from(octets).ok().map(IpAddr::from),
-    }
-}
-
-/// Returns `address` if it is IPv4.
-pub(crate) fn to_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
-    match address {
-        IpAddr::V4(address) => Some(address),
-        IpAddr::V6(_) => None,
     }
 }
 

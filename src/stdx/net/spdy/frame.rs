@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 
-use super::headers::{HeaderDecoder, HeaderEncoder, Headers};
+use super::headers::{HeaderDecoder, HeaderEncoder, Headers, invalid_data_error};
 
 /// Maximum size of a control frame. A larger one closes the connection. Data frames are delivered in
 /// chunks, so they need no limit.
@@ -58,10 +58,6 @@ pub enum Frame {
     GoAway,
     /// A chunk of stream data.
     Data { id: u32, fin: bool, bytes: Bytes },
-}
-
-fn invalid_data_error(text: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
 pub struct FrameReader<R> {

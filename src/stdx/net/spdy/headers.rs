@@ -38,7 +38,7 @@ const ZLIB_DICTIONARY: u8 = 0x20;
 /// Maximum size of a stored deflate block.
 const STORED_BYTES_MAX: usize = 0xffff;
 
-fn invalid_data_error(text: &str) -> io::Error {
+pub(super) fn invalid_data_error(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("SPDY: {text}"))
 }
 
