@@ -176,7 +176,7 @@ fn stage_data_dir(
 
     // The earliest snapshots identify their cluster by its CA.
     let old = old.unwrap_or(&header.cluster);
-    Ok(import.restore_with(&config, &without, &|view| {
+    Ok(import.restore(&config, &without, &|view| {
         let record =
             identity::of_restored(view, old, &config.cluster_id, rehearsal::is_marked(settings));
         Some((identity::KEY.into(), record.into()))

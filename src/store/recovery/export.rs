@@ -91,13 +91,8 @@ impl Import {
 
     /// Creates a single-member cluster in the directory of `config`, with all imported keys except the
     /// ranges in `without`. The directory only becomes a valid store once everything is written.
-    pub fn restore(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
-        self.restore_with(config, without, &|_| None)
-    }
-
-    /// Like [`Self::restore`]. `added` reads the imported internal keyspace, and may return a key and a value
-    /// to put there.
-    pub(crate) fn restore_with(
+    /// `added` reads the imported internal keyspace, and may return a key and a value to put there.
+    pub fn restore(
         self,
         config: &Config,
         without: &[(Keyspace, KeyRange)],
@@ -186,7 +181,7 @@ mod tests {
 
         let target = test_store_config(&dir.path().join("new"), "new");
         let without = [(Keyspace::Internal, KeyRange::prefix("members/"))];
-        import.restore(&target, &without).unwrap();
+        import.restore(&target, &without, &|_| None).unwrap();
         let (store, tasks) = open_test_store(target.clone()).await;
         let view = store.linearizable_view(SPACE).await.unwrap();
         let all = |view: &View| view.range(&KeyRange::all(), None).collect::<Vec<_>>();
@@ -206,7 +201,7 @@ mod tests {
         assert_eq!(put(&store, SPACE, "new", None).await, view.revision() + 1);
         tasks.shutdown().await;
 
-        let error = Import::default().restore(&target, &[]).unwrap_err();
+        let error = Import::default().restore(&target, &[], &|_| None).unwrap_err();
         assert!(error.to_string().contains("snapshot is incomplete"), "{error}");
         assert!(Import::default().add_chunk(&[9]).is_err());
     }
@@ -224,10 +219,10 @@ mod tests {
             }
             import
         };
-        assert!(matches!(copy().restore(&existing, &[]), Err(Error::Locked(_))));
+        assert!(matches!(copy().restore(&existing, &[], &|_| None), Err(Error::Locked(_))));
         let import = copy();
         tasks.shutdown().await;
-        let error = import.restore(&existing, &[]).unwrap_err();
+        let error = import.restore(&existing, &[], &|_| None).unwrap_err();
         assert!(error.to_string().contains("already holds a store"), "{error}");
         let (store, tasks) = open_test_store(existing).await;
         assert!(store.view(SPACE).get(b"key").is_some());

@@ -18,7 +18,7 @@ async fn restore(etcd: TestEtcd) -> TestEtcd {
     etcd.stop().await;
     let (dir, storage) = (tempfile::tempdir().unwrap(), Tasks::new());
     let config = Config { ballast_bytes: 0, ..Config::new(dir.path().join("store")) };
-    import.restore(&config, &[]).unwrap();
+    import.restore(&config, &[], &|_| None).unwrap();
     let store = Store::open(config, &storage).await.unwrap();
     TestEtcd::with_store(store, storage, dir).await
 }
