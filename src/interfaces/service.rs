@@ -122,7 +122,17 @@ impl Parameters {
 
     /// Returns the first value of a parameter, or "".
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
+        self.first(name).unwrap_or("")
+    }
+
+    /// Returns the first value of a parameter, if it is present.
+    pub(crate) fn first(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Whether a boolean parameter is "true" or "1".
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        matches!(self.get(name), "true" | "1")
     }
 
     /// Returns all values of a parameter.

@@ -7,8 +7,8 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use k8s_openapi::api::core::v1 as core;
 
-use super::Query;
 use crate::interfaces::node::NodeBody;
+use crate::interfaces::service::Parameters;
 use crate::object::stack::{AFTER_RUN, ALL_RUNS, LAST_RUN};
 use crate::object::status::{Result, Status};
 use crate::object::time;
@@ -25,16 +25,16 @@ struct LogRequest {
 }
 
 impl LogRequest {
-    fn parse(host: &Host, query: &Query) -> Result<Self> {
+    fn parse(host: &Host, query: &Parameters) -> Result<Self> {
         let ago = number_parameter(query, "sinceSeconds")?.map(std::time::Duration::from_secs);
-        let since = match query.get("sinceTime").filter(|text| !text.is_empty()) {
+        let since = match query.first("sinceTime").filter(|text| !text.is_empty()) {
             Some(text) => {
                 Some(time::parse(text).ok_or_else(|| invalid_parameter("sinceTime", text))?)
             }
             None => ago.map(|ago| host.clock.now() - ago),
         };
 
-        let (stdout, stderr) = match query.get("stream").unwrap_or("All") {
+        let (stdout, stderr) = match query.first("stream").unwrap_or("All") {
             "Stdout" => (true, false),
             "Stderr" => (false, true),
             "" | "All" => (true, true),
@@ -60,8 +60,8 @@ fn invalid_parameter(name: &str, text: &str) -> Status {
     Status::bad_request(format!("invalid {name}: {text:?}"))
 }
 
-fn number_parameter(query: &Query, name: &str) -> Result<Option<u64>> {
-    let text = query.get(name).filter(|text| !text.is_empty());
+fn number_parameter(query: &Parameters, name: &str) -> Result<Option<u64>> {
+    let text = query.first(name).filter(|text| !text.is_empty());
     text.map(|text| text.parse().map_err(|_| invalid_parameter(name, text))).transpose()
 }
 
@@ -145,7 +145,7 @@ pub async fn stream(
     host: &Host,
     pod: &core::Pod,
     container: &str,
-    query: &Query,
+    query: &Parameters,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>> {
     let request = LogRequest::parse(host, query)?;
     let mut id = match container_id(pod, container, request.previous) {
@@ -162,7 +162,7 @@ pub async fn stream(
     };
 
     let mut runs = Vec::new();
-    let last_run = query.get(LAST_RUN).map(engine_id);
+    let last_run = query.first(LAST_RUN).map(engine_id);
     if query.is_set(ALL_RUNS) || last_run.is_some_and(|run| run != id) {
         let started = host.started_containers(pod, container).await.map_err(Status::internal)?;
         runs.extend(started.into_iter().map(|run| run.id));
@@ -183,7 +183,7 @@ pub async fn stream(
 
     let output = match query.is_set(ALL_RUNS) {
         true => {
-            let runs = runs_between(&runs, query.get(AFTER_RUN).map(engine_id), &id);
+            let runs = runs_between(&runs, query.first(AFTER_RUN).map(engine_id), &id);
             earlier_runs(host, runs, &id, &request.query).await?.chain(output).boxed()
         }
         false => output,

@@ -12,7 +12,6 @@ mod configz;
 pub(crate) mod listener;
 pub(crate) mod logs;
 mod node_logs;
-mod query;
 mod running_pods;
 pub(crate) mod streaming;
 
@@ -30,12 +29,11 @@ use super::pod::model::PodModel;
 use super::stats::{self, kubelet};
 use super::{SharedHost, SharedKubelet, pod_span};
 use crate::interfaces::node::{NodeBody, NodeStreams, full_body};
+use crate::interfaces::service::Parameters;
 use crate::object::container_commands::NODE_PATH;
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::encoding::percent;
-
-pub(crate) use query::Query;
 
 /// The kubelet API for an API server in the same process.
 pub(crate) struct LocalNode(pub(super) SharedKubelet);
@@ -60,7 +58,7 @@ pub(super) async fn route(
 ) -> Result<Response<NodeBody>> {
     let path: Vec<String> = request.uri().path().split('/').skip(1).map(decode_segment).collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let query = Query::parse(request.uri().query().unwrap_or(""));
+    let query = Parameters::parse(request.uri().query().unwrap_or(""));
     let host = &kubelet.host;
     check_method(request.method(), &path)?;
 
@@ -76,7 +74,7 @@ pub(super) async fn route(
             let span = pod_span(namespace, pod);
             let pod = find_pod(host, namespace, pod)?;
             check_container_exists(&pod, container)?;
-            if query.all("command").is_empty() {
+            if query.first("command").is_none() {
                 let text = "you must specify at least one command for the container";
                 return Err(Status::bad_request(text));
             }
@@ -121,7 +119,7 @@ pub(super) async fn route(
                 stats::build_summary(kubelet, brief).await.to_string(),
             ))
         }
-        ["metrics"] => job_metrics(kubelet, query.get("job").unwrap_or("")).await,
+        ["metrics"] => job_metrics(kubelet, query.get("job")).await,
         ["metrics", group] => metrics_of_group(kubelet, group).await,
         _ => Err(Status::no_such_path()),
     }
@@ -208,7 +206,7 @@ async fn container_logs(
     mut request: Request<NodeBody>,
     pod: &Arc<core::Pod>,
     container: &str,
-    query: &Query,
+    query: &Parameters,
 ) -> Result<Response<NodeBody>> {
     check_container_exists(pod, container)?;
     let log = logs::stream(host, pod, container, query).await?;
@@ -238,8 +236,9 @@ mod tests {
 
     #[test]
     fn a_query_keeps_repeated_names_in_order() {
-        let query = Query::parse("command=sh&command=-c&command=echo+a%2Bb%26&stdin=1&tty=false");
-        assert_eq!(query.all("command"), ["sh", "-c", "echo a+b&"]);
+        let query =
+            Parameters::parse("command=sh&command=-c&command=echo+a%2Bb%26&stdin=1&tty=false");
+        assert_eq!(Vec::from_iter(query.all("command")), ["sh", "-c", "echo a+b&"]);
         assert!(query.is_set("stdin") && !query.is_set("tty") && !query.is_set("none"));
     }
 }

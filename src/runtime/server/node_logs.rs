@@ -13,8 +13,9 @@ use rustix::fs::{Dir, FileType, OFlags};
 use rustix::io::Errno;
 use tokio_util::io::ReaderStream;
 
-use super::{Query, logs, text_response};
+use super::{logs, text_response};
 use crate::interfaces::node::NodeBody;
+use crate::interfaces::service::Parameters;
 use crate::object::status::{Result, Status};
 use crate::runtime::host_paths::LOG_DIRECTORY;
 use crate::stdx::encoding::percent;
@@ -31,8 +32,8 @@ enum Content {
 }
 
 /// `segments` are the decoded parts of the path after `/logs`.
-pub(super) async fn serve(segments: &[&str], query: &Query) -> Result<Response<NodeBody>> {
-    if query.get("query").is_some() {
+pub(super) async fn serve(segments: &[&str], query: &Parameters) -> Result<Response<NodeBody>> {
+    if query.first("query").is_some() {
         let message =
             "log queries are not supported: request a file, or use journalctl on the node";
         return Err(Status::bad_request(message));

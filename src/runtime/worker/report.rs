@@ -8,13 +8,9 @@ use super::plan::{POD_KEY, Round};
 use super::status::{self, StatusInputs, TrueCondition, restart_all};
 use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops, plan};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
-use crate::object::{Gvr, Status};
+use crate::object::Status;
 use crate::reconcile::{CacheEntry, Object};
 use crate::runtime::{devices, engine_outage};
-
-fn pods_gvr() -> Gvr {
-    Gvr::new("", "v1", "pods")
-}
 
 impl Worker {
     /// Computes the pod's current status.
@@ -136,7 +132,7 @@ impl Worker {
 
         let pod = &self.model.pod;
         tracing::trace!(%patch, "updating pod status");
-        let target = Target::object(&pods_gvr(), pod.namespace(), pod.name()).sub("status");
+        let target = Target::object(&core::Pod::gvr(), pod.namespace(), pod.name()).sub("status");
         let client = self.kubelet.client.clone();
         self.writing = true;
         self.spawn_operation(POD_KEY, async move {
@@ -175,7 +171,7 @@ impl Worker {
 
         self.deleting = true;
         let pod = &self.model.pod;
-        let target = Target::object(&pods_gvr(), pod.namespace(), pod.name());
+        let target = Target::object(&core::Pod::gvr(), pod.namespace(), pod.name());
         let options = DeleteOptions {
             grace_period_seconds: Some(0),
             uid: Some(pod.uid().to_owned()),

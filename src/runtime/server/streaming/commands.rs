@@ -10,8 +10,9 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::session::{self, Channel, Client, Process, SessionOutcome, StreamOptions};
-use super::{Query, Verb, first_attach, parse_stream_options, spawn_session, upgrade, websocket};
+use super::{Verb, first_attach, parse_stream_options, spawn_session, upgrade, websocket};
 use crate::interfaces::node::NodeBody;
+use crate::interfaces::service::Parameters;
 use crate::object::container_commands::{
     ARCHIVE, Archive, DETACH, PRIVILEGED, PROTOCOL, USER, VARIABLES_HEADER, WORKING_DIR,
     decode_variables,
@@ -48,7 +49,7 @@ pub(in crate::runtime::server) async fn serve(
     mut request: Request<NodeBody>,
     pod: &Arc<Pod>,
     container: &str,
-    query: &Query,
+    query: &Parameters,
     verb: Verb,
 ) -> Result<Response<NodeBody>> {
     let options = parse_stream_options(query)?;
@@ -79,18 +80,22 @@ pub(in crate::runtime::server) async fn serve(
     Ok(response)
 }
 
-fn exec_spec(headers: &http::HeaderMap, query: &Query, options: StreamOptions) -> Result<ExecSpec> {
+fn exec_spec(
+    headers: &http::HeaderMap,
+    query: &Parameters,
+    options: StreamOptions,
+) -> Result<ExecSpec> {
     let header = headers.get(VARIABLES_HEADER).map_or(&[][..], |value| value.as_bytes());
     let env = decode_variables(header)
         .ok_or_else(|| Status::bad_request(format!("the header {VARIABLES_HEADER} is invalid")))?;
 
     Ok(ExecSpec {
-        command: query.all("command").to_vec(),
+        command: query.all("command").map(str::to_owned).collect(),
         tty: options.tty,
         stdin: options.stdin,
-        user: query.get(USER).unwrap_or_default().to_owned(),
+        user: query.get(USER).to_owned(),
         env,
-        working_dir: query.get(WORKING_DIR).unwrap_or_default().to_owned(),
+        working_dir: query.get(WORKING_DIR).to_owned(),
         privileged: query.is_set(PRIVILEGED),
     })
 }
@@ -99,7 +104,7 @@ async fn exec_work(
     host: &Host,
     pod: &Pod,
     name: &str,
-    query: &Query,
+    query: &Parameters,
     spec: ExecSpec,
 ) -> Result<Work> {
     let newest = host.started_containers(pod, name).await.map_err(Status::internal)?.pop();

@@ -23,8 +23,8 @@ use http::{Request, Response, StatusCode};
 use k8s_openapi::api::core::v1 as core;
 use tracing::Instrument;
 
-use super::Query;
 use crate::interfaces::node::NodeBody;
+use crate::interfaces::service::Parameters;
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::runtime::engine::State;
@@ -53,7 +53,7 @@ pub async fn remote_command(
     mut request: Request<NodeBody>,
     pod: &Arc<core::Pod>,
     container: &str,
-    query: &Query,
+    query: &Parameters,
     verb: Verb,
 ) -> Result<Response<NodeBody>> {
     let options = parse_stream_options(query)?;
@@ -64,7 +64,10 @@ pub async fn remote_command(
         return Ok(upgrade::error_response(StatusCode::INTERNAL_SERVER_ERROR, text));
     };
     let process = match verb {
-        Verb::Exec => Process::New { container: found.id, command: query.all("command").to_vec() },
+        Verb::Exec => Process::New {
+            container: found.id,
+            command: query.all("command").map(str::to_owned).collect(),
+        },
         Verb::Attach => Process::Own { container: found.id, tty: has_terminal(pod, container) },
     };
 
@@ -110,7 +113,7 @@ pub async fn remote_command(
     }
 }
 
-fn parse_stream_options(query: &Query) -> Result<StreamOptions> {
+fn parse_stream_options(query: &Parameters) -> Result<StreamOptions> {
     let tty = query.is_set("tty");
     let options = StreamOptions {
         stdin: query.is_set("stdin") || query.is_set("input"),
@@ -156,7 +159,7 @@ pub async fn port_forward(
     host: &SharedHost,
     mut request: Request<NodeBody>,
     pod: &core::Pod,
-    query: &Query,
+    query: &Parameters,
 ) -> Result<Response<NodeBody>> {
     let wanted = upgrade::requested(request.headers()).ok_or_else(upgrade_required)?;
     let name = format!("port-forward to {}", pod.name());
@@ -205,12 +208,12 @@ pub async fn port_forward(
 }
 
 /// Parses the `port` query parameters of a WebSocket request.
-fn parse_port_params(query: &Query) -> Result<Vec<u16>> {
-    let texts = query.all("port");
+fn parse_port_params(query: &Parameters) -> Result<Vec<u16>> {
+    let texts = Vec::from_iter(query.all("port"));
     if texts.is_empty() {
         return Err(Status::bad_request("query parameter \"port\" is required"));
     }
-    if texts.iter().any(String::is_empty) {
+    if texts.contains(&"") {
         return Err(Status::bad_request("query parameter \"port\" cannot be empty"));
     }
 
