@@ -15,3 +15,8 @@ pub(super) fn or_log<T>(result: io::Result<T>, path: impl AsRef<Path>) -> Option
         }
     }
 }
+
+/// Returns the text of a file, or "" if it cannot be read.
+pub(super) fn read_or_empty(path: impl AsRef<Path>) -> String {
+    or_log(std::fs::read_to_string(&path), path).unwrap_or_default()
+}

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
 use crate::interfaces::node::{IpPortMapping, PodRef};
+use crate::model::predicates::is_terminal;
 use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK, TRIAL};
 use crate::object::container_settings::ContainerSettings;
 use crate::reconcile::Object;
@@ -236,8 +237,7 @@ impl PodModel {
 
     /// Whether the pod's phase in the API is Succeeded or Failed.
     pub(crate) fn is_terminal(&self) -> bool {
-        let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        matches!(phase, Some("Succeeded" | "Failed"))
+        is_terminal(&self.pod)
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::cgroup::{Cgroups, read_key_values, read_number};
 use super::pressure::Pressures;
 use crate::runtime::host_paths::CGROUP_ROOT;
-use crate::runtime::optional_io::or_log;
+use crate::runtime::optional_io::read_or_empty;
 
 const MICROS_PER_SECOND: f64 = 1e6;
 const NANOS_PER_SECOND: f64 = 1e9;
@@ -57,7 +57,7 @@ impl DetailCgroups {
             Cgroups::V1 { memory, .. } => memory.clone(),
         };
 
-        let text = read_or_empty(Path::new(&format!("/proc/{pid}/cgroup")));
+        let text = read_or_empty(format!("/proc/{pid}/cgroup"));
         let find = |controller: &str| {
             text.lines().find_map(|line| {
                 let (names, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -93,10 +93,6 @@ impl DetailCgroups {
     }
 }
 
-fn read_or_empty(path: &Path) -> String {
-    or_log(std::fs::read_to_string(path), path).unwrap_or_default()
-}
-
 fn read_key(path: &Path, key: &str) -> Option<u64> {
     read_key_values(path)?.get(key).copied()
 }
@@ -115,7 +111,7 @@ fn read_v1_throttling(dir: &Path) -> Option<Throttling> {
 }
 
 fn read_v2_throttling(dir: &Path) -> Option<Throttling> {
-    let limit = read_or_empty(&dir.join("cpu.max"));
+    let limit = read_or_empty(dir.join("cpu.max"));
     let (quota, period) = limit.trim().split_once(' ')?;
     // Without a limit the quota is "max".
     let quota_micros = quota.parse().ok()?;
@@ -133,7 +129,7 @@ fn read_v2_throttling(dir: &Path) -> Option<Throttling> {
 fn read_v1_io(dir: &Path) -> BTreeMap<String, DeviceIo> {
     let mut devices = BTreeMap::<String, DeviceIo>::new();
     for (file, is_bytes) in [("io_serviced", false), ("io_service_bytes", true)] {
-        for line in read_or_empty(&dir.join(format!("blkio.throttle.{file}"))).lines() {
+        for line in read_or_empty(dir.join(format!("blkio.throttle.{file}"))).lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [device, direction, count] = words[..] else { continue };
 
@@ -168,7 +164,7 @@ fn read_v2_io(dir: &Path) -> BTreeMap<String, DeviceIo> {
         };
         Some((device.to_owned(), io))
     };
-    read_or_empty(&dir.join("io.stat")).lines().filter_map(parse).collect()
+    read_or_empty(dir.join("io.stat")).lines().filter_map(parse).collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::runtime::Host;
 use crate::runtime::engine::Usage;
-use crate::runtime::optional_io::or_log;
+use crate::runtime::optional_io::{or_log, read_or_empty};
 
 pub(crate) use super::interface::Interface;
 
@@ -38,26 +38,22 @@ pub struct Disk {
     pub inodes_free: u64,
 }
 
-pub(super) fn read_file_or_empty(path: &str) -> String {
-    or_log(std::fs::read_to_string(path), path).unwrap_or_default()
-}
-
 /// CPU time and memory of the whole machine.
 pub fn usage(host: &Host) -> Usage {
-    let stat = read_file_or_empty("/proc/stat");
+    let stat = read_or_empty("/proc/stat");
     let line = stat.lines().next().unwrap_or("");
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|text| text.parse().ok()).collect();
     // Busy CPU time is the sum of the user, nice, system, irq, softirq and steal columns of `/proc/stat`.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum();
 
-    let memory = read_file_or_empty("/proc/meminfo");
+    let memory = read_or_empty("/proc/meminfo");
     let of = |name: &str| -> u64 {
         let line = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let number = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse().ok());
         number.unwrap_or(0_u64) << KIB
     };
 
-    let faults = read_file_or_empty("/proc/vmstat");
+    let faults = read_or_empty("/proc/vmstat");
     let faults = |name: &str| -> u64 {
         let line = faults.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -77,19 +73,19 @@ pub fn usage(host: &Host) -> Usage {
 
 /// Returns the number of processes and threads, from `/proc/loadavg`.
 pub(crate) fn count_processes() -> u64 {
-    let load = read_file_or_empty("/proc/loadavg");
+    let load = read_or_empty("/proc/loadavg");
     let counts = load.split_whitespace().nth(3).and_then(|text| text.split_once('/'));
     counts.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the `kernel.pid_max` sysctl.
 pub fn pid_max() -> u64 {
-    read_file_or_empty("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
+    read_or_empty("/proc/sys/kernel/pid_max").trim().parse().unwrap_or(0)
 }
 
 /// Returns the maximum number of processes and threads, which two sysctls limit.
 pub(crate) fn tasks_max() -> u64 {
-    let threads = read_file_or_empty("/proc/sys/kernel/threads-max").trim().parse();
+    let threads = read_or_empty("/proc/sys/kernel/threads-max").trim().parse();
     pid_max().min(threads.unwrap_or(u64::MAX))
 }
 
@@ -107,17 +103,17 @@ pub(super) fn block_devices() -> Vec<BlockDevice> {
         let counters = words.map_while(|word| word.parse().ok()).collect();
         Some(BlockDevice { number: format!("{major}:{minor}"), name, counters })
     };
-    read_file_or_empty("/proc/diskstats").lines().filter_map(parse).collect()
+    read_or_empty("/proc/diskstats").lines().filter_map(parse).collect()
 }
 
 /// Returns the interfaces in a process's network namespace, except loopback.
 pub fn interfaces(pid: i64) -> Vec<Interface> {
-    parse_interfaces(&read_file_or_empty(&format!("/proc/{pid}/net/dev")))
+    parse_interfaces(&read_or_empty(format!("/proc/{pid}/net/dev")))
 }
 
 /// Returns the host's interfaces, except loopback.
 pub fn own_interfaces() -> Vec<Interface> {
-    parse_interfaces(&read_file_or_empty("/proc/self/net/dev"))
+    parse_interfaces(&read_or_empty("/proc/self/net/dev"))
 }
 
 fn parse_interfaces(text: &str) -> Vec<Interface> {

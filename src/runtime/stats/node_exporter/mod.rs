@@ -5,8 +5,8 @@
 mod disks;
 mod network;
 
-use super::machine::read_file_or_empty;
 use crate::object::version::git_version;
+use crate::runtime::optional_io::read_or_empty;
 use crate::stdx::metrics::process::{TICKS_PER_SECOND, boot_seconds};
 use crate::stdx::metrics::{ScrapeTimeFamily, write_value};
 
@@ -27,14 +27,10 @@ const VMSTAT_KEYS: [&str; 7] =
 /// Renders the machine's metrics in the Prometheus text format. Blocks.
 pub(crate) fn render() -> String {
     let mut out = String::new();
-    write_cpu(&read_file_or_empty("/proc/stat"), &mut out);
-    write_memory(&read_file_or_empty("/proc/meminfo"), &mut out);
+    write_cpu(&read_or_empty("/proc/stat"), &mut out);
+    write_memory(&read_or_empty("/proc/meminfo"), &mut out);
     for resource in ["cpu", "io", "memory"] {
-        write_pressure(
-            resource,
-            &read_file_or_empty(&format!("/proc/pressure/{resource}")),
-            &mut out,
-        );
+        write_pressure(resource, &read_or_empty(format!("/proc/pressure/{resource}")), &mut out);
     }
     write_kernel_values(&mut out);
     write_identity(&mut out);
@@ -117,13 +113,13 @@ const FILE_VALUES: [(&str, usize, &str, &str); 7] = [
 
 fn write_kernel_values(out: &mut String) {
     for (path, position, name, help) in FILE_VALUES {
-        let text = read_file_or_empty(path);
+        let text = read_or_empty(path);
         if let Some(Ok(value)) = text.split_whitespace().nth(position).map(str::parse) {
             write_value(out, name, help, value);
         }
     }
 
-    let vmstat = read_file_or_empty("/proc/vmstat");
+    let vmstat = read_or_empty("/proc/vmstat");
     for key in VMSTAT_KEYS {
         if let Some(value) = value_of_key(&vmstat, key) {
             ScrapeTimeFamily::untyped(

@@ -1,6 +1,7 @@
 //! node-exporter's series of network interfaces and protocols.
 
-use crate::runtime::stats::machine::{self, read_file_or_empty};
+use crate::runtime::optional_io::read_or_empty;
+use crate::runtime::stats::machine;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// The counters of an [`machine::Interface`] in one direction, in their order.
@@ -27,7 +28,7 @@ const PROTOCOL_COUNTERS: [&str; 14] = [
 pub(super) fn write(out: &mut String) {
     write_interfaces(out);
     for path in ["/proc/self/net/snmp", "/proc/self/net/netstat"] {
-        write_protocols(&read_file_or_empty(path), out);
+        write_protocols(&read_or_empty(path), out);
     }
 }
 
@@ -53,7 +54,7 @@ fn write_interfaces(out: &mut String) {
 
     let mut up = ScrapeTimeFamily::new("node_network_up", "Whether the operational state is up.");
     for interface in &interfaces {
-        let state = read_file_or_empty(&format!("/sys/class/net/{}/operstate", interface.name));
+        let state = read_or_empty(format!("/sys/class/net/{}/operstate", interface.name));
         if !state.is_empty() {
             up.add_sample(&[("device", &interface.name)], u8::from(state.trim() == "up").into());
         }
