@@ -12,9 +12,6 @@ use crate::stdx::net::ip::join_host_port;
 /// client-go's error message for a request on a single object without a name.
 pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
 
-/// The start of kubectl's message for a transport error.
-const TRANSPORT_PREFIX: &str = "Unable to connect to the server";
-
 /// The reason why an API server gave no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
@@ -49,7 +46,8 @@ impl ServerError {
 
 /// Converts a failure to reach a server, or to read its response, into a 503 Status.
 pub(crate) fn transport_error(error: impl std::fmt::Display) -> Status {
-    Status::failure(503, "ServiceUnavailable", format!("{TRANSPORT_PREFIX}: {error}"))
+    let message = format!("Unable to connect to the server: {error}");
+    Status { is_transport_error: true, ..Status::failure(503, "ServiceUnavailable", message) }
 }
 
 /// Classifies a failed request as a client-side, transport or API error.
@@ -65,7 +63,7 @@ pub(crate) enum ErrorKind {
 
 impl ErrorKind {
     pub(crate) fn from_status(status: &Status) -> Self {
-        if status.message.starts_with(TRANSPORT_PREFIX) {
+        if status.is_transport_error {
             Self::Transport
         } else if status.message == EMPTY_NAME_MESSAGE {
             Self::InvalidRequest

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::restore_testing::LastRestore;
 use crate::object::time;
-pub(crate) use crate::stdx::encoding::text::shell_word;
+use crate::stdx::encoding::text::shell_word;
 
 /// The prefix of `GET /status[?namespace=]`, which returns a [`Report`], and of
 /// `GET /why?kind=&namespace=&name=` and `GET /why?url=`, which return an [`Explanation`].

@@ -32,6 +32,9 @@ pub struct Status {
     /// The `continue` token of an expired list (`metadata.continue`), if any.
     #[serde(skip)]
     pub continue_token: Option<String>,
+    /// Whether this process could not reach the server, or could not read its response.
+    #[serde(skip)]
+    pub is_transport_error: bool,
 }
 
 /// `metav1.StatusDetails`: the affected object and the causes of a failure.

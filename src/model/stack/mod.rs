@@ -24,7 +24,7 @@ pub(crate) mod pods;
 pub(crate) mod schedule;
 pub(crate) mod system_paths;
 
-use super::finding::shell_word;
+use crate::stdx::encoding::text::shell_word;
 
 /// The advice for a build that only one node has.
 pub(crate) const SHARE_IMAGES: &str = "To run it on any node, get the permission for `ctl image push`, or \

@@ -6,10 +6,11 @@ use jiff::Timestamp;
 
 use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
 use super::{images, messages};
-use crate::model::finding::{ContainerLog, Finding, ctl_command, shell_word};
+use crate::model::finding::{ContainerLog, Finding, ctl_command};
 use crate::model::view::pods::{ContainerSpec, ContainerStatus, Exit, PodBody, Probe, Waiting};
 use crate::object::lifecycle::{Interruption, RESTARTED_CONDITION};
 use crate::object::time;
+use crate::stdx::encoding::text::shell_word;
 
 /// How long an exit is reported. A crash loop would otherwise vanish during each attempt.
 pub(super) const RECENT_EXIT_SECONDS: i64 = 5 * 60;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::inquiry::{Inquiry, compute};
 use super::inventory::{Inventory, Item, Kind};
 use super::workloads;
-use crate::model::finding::{Finding, Subject, ctl_command, shell_word};
+use crate::model::finding::{Finding, Subject, ctl_command};
 use crate::model::revisions::{Image, ImageUse};
 use crate::model::shared_images::catalog::Removal;
 use crate::model::shared_images::reference::canonical_name;
@@ -14,6 +14,7 @@ use crate::model::stack::images::Pin;
 use crate::model::view::pods::{ContainerStatus, PodSpec};
 use crate::object::status::Result;
 use crate::object::time;
+use crate::stdx::encoding::text::shell_word;
 
 /// The kinds whose images will be needed again. A Job is represented by its pods.
 const USER_KINDS: [Kind; 5] =

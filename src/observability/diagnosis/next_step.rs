@@ -7,11 +7,12 @@ use super::application::Identity;
 use super::inventory::{Inventory, Item, Kind};
 use super::revisions::{Revisions, template_of};
 use super::{causes, path, workloads};
-use crate::model::finding::{ApplicationKind, Finding, shell_word};
+use crate::model::finding::{ApplicationKind, Finding};
 use crate::model::stack;
 use crate::model::view::workloads::PodTemplate;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::time;
+use crate::stdx::encoding::text::shell_word;
 
 /// A failure that begins within this time after a deployment is blamed on that deployment.
 const ONSET_SECONDS: i64 = 60 * 60;

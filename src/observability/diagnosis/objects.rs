@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS};
 use super::messages;
-use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command, shell_word};
+use crate::model::finding::{Finding, Severity, UNKNOWN_CAUSE, ctl_command};
 use crate::model::health_checks::Check;
 use crate::model::storage::NO_PROVISIONER;
 use crate::model::view::Condition;
@@ -16,6 +16,7 @@ use crate::object::selector::Selector;
 use crate::object::time;
 use crate::object::well_known::annotation::PROVISIONED_BY;
 use crate::object::well_known::label::SERVICE_NAME;
+use crate::stdx::encoding::text::shell_word;
 use crate::stdx::sort::StableSort;
 
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";

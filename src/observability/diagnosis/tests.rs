@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 
 use super::inventory::{Inventory, Item, Kind};
 use super::{alerts, explain, messages, objects, placement, report, settings, workloads};
-use crate::model::finding::{Finding, Outcome, Report, Severity, shell_word};
+use crate::model::finding::{Finding, Outcome, Report, Severity};
 use crate::model::view;
 use crate::model::view::monitoring::Data;
+use crate::stdx::encoding::text::shell_word;
 
 const NOW: i64 = 1_800_000_000;
 

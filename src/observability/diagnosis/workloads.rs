@@ -7,7 +7,7 @@ use serde_json::json;
 use super::inventory::{GRACE_SECONDS, Inventory, Item, Kind, SETTLE_SECONDS, last_seen};
 use super::objects::shown_by;
 use super::{containers, messages, pods};
-use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command, shell_word};
+use crate::model::finding::{Finding, Severity, Subject, UNKNOWN_CAUSE, ctl_command};
 use crate::model::stack::schedule::SCHEDULE;
 use crate::model::view::Condition;
 use crate::model::view::pods::PodSpec;
@@ -15,6 +15,7 @@ use crate::model::view::workloads::WorkloadBody;
 use crate::object::queue::QUEUE_LABEL;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::well_known::annotation::REVISION;
+use crate::stdx::encoding::text::shell_word;
 use crate::stdx::sort::StableSort;
 
 /// What the rules for workloads and pods read.

@@ -4,8 +4,9 @@
 //! not gone on after it; see [`Symptom::is_decisive`].
 
 use super::container::Container;
-use crate::model::finding::{Finding, shell_word};
+use crate::model::finding::Finding;
 use crate::stdx::encoding::excerpt::{changes_layout, first_chars};
+use crate::stdx::encoding::text::shell_word;
 
 const QUOTE_CHARS_MAX: usize = 300;
 /// The signs of an error that is not among the symptoms.

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::facts::Facts;
 use super::trace::{Trace, list};
 use crate::model::finding::{
-    CERTIFICATES_OFF, ENABLE_CERTIFICATES, Finding, Severity, ctl_command, shell_word,
+    CERTIFICATES_OFF, ENABLE_CERTIFICATES, Finding, Severity, ctl_command,
 };
 use crate::model::request_path::{CertificateFault, Offer};
 use crate::object::annotations::HTTP_UNTIL_CERTIFICATE;
@@ -15,6 +15,7 @@ use crate::object::time;
 use crate::object::well_known::annotation::{ACME_ORDER_PREFIX, CERT_MANAGER_ISSUERS, TLS_ACME};
 use crate::observability::diagnosis::inventory::{Item, Kind};
 use crate::observability::diagnosis::sites;
+use crate::stdx::encoding::text::shell_word;
 
 pub(super) const STEP: &str = crate::model::finding::CERTIFICATE_STEP;
 /// The time that an issuer has for a new object's certificate.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use super::objects::at;
-use crate::model::finding::{RestoredPvc, ctl_command, shell_word};
+use crate::model::finding::{RestoredPvc, ctl_command};
 use crate::model::restore_testing::{LAST_RESTORE, LastRestore, RESTORE_TESTED};
 use crate::model::risk::{Observation, Risk};
 use crate::model::volume_operations::BACKED_UP;
 use crate::object::Value;
 use crate::object::restore_testing::Settings;
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
+use crate::stdx::encoding::text::shell_word;
 
 const LISTED_MAX: usize = 200;
 /// How long after its time a scheduled test counts as missed.

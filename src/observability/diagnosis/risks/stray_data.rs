@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use super::objects::at;
-use crate::model::finding::shell_word;
 use crate::model::restore_testing::CHECK_POD_PREFIX;
 use crate::model::risk::{ACCEPTED_PREFIX, Observation, Risk};
 use crate::observability::diagnosis::inventory::{Inventory, Kind};
+use crate::stdx::encoding::text::shell_word;
 
 /// Docker's own abbreviation of a container's ID.
 const SHORT_ID_LENGTH: usize = 12;

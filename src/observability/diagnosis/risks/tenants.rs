@@ -10,7 +10,6 @@ use crate::model::confinement_rules::{
     LIMITED_RESOURCES, LIMITS_NAME, binds_all_accounts, forbidden_in, forbids_privileged_pods,
     has_external_ips, namespace_of_accounts,
 };
-use crate::model::finding::shell_word;
 use crate::model::network_policy::DISABLED_SLICE;
 use crate::model::ownership::sharing::{ANY_HOST, HostCheck, Trespass};
 use crate::model::risk::{Observation, Risk};
@@ -19,6 +18,7 @@ use crate::object::well_known::label::POD_SECURITY;
 use crate::object::{Map, pod_security};
 use crate::observability::diagnosis::inventory::{Inventory, Item, Kind};
 use crate::observability::diagnosis::path::facts::{HTTP_ROUTE, INGRESS, INGRESS_ROUTE};
+use crate::stdx::encoding::text::shell_word;
 
 const SERVER_ALIAS: &str = "nginx.ingress.kubernetes.io/server-alias";
 
