@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::context::RequestContext;
 use super::storage::{Companion, Lookup};
 use crate::client::{Propagation, User};
 use crate::object::status::{FieldError, Result};
@@ -93,10 +92,6 @@ impl Kind {
 
 /// The request data that is passed to a strategy.
 pub struct Write<'a> {
-    /// The kind that is written.
-    pub kind: &'a Kind,
-    /// The request ID, source address and user agent.
-    pub request: &'a RequestContext,
     /// The requesting user, after impersonation.
     pub user: &'a User,
     /// The time of the write.

@@ -2,57 +2,55 @@
 //!
 //! Handlers take only the typed options, because in-process clients have no URL.
 
-use super::router::percent_decode;
 use crate::client::{DeleteOptions, ListOptions, Propagation, WriteOptions};
+use crate::interfaces::service::Parameters;
 use crate::object::Value;
 use crate::object::status::{FieldError, Result, Status};
 
 /// The decoded parameters of a URL query.
 #[derive(Clone, Debug, Default)]
-pub struct Query(Vec<(String, String)>);
+pub struct Query(Parameters);
 
 impl Query {
     /// Parses a query string without the leading `?`.
     pub fn parse(text: &str) -> Self {
-        let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (percent_decode(name, true), percent_decode(value, true))
-        });
-        Self(pairs.collect())
+        Self(Parameters::parse(text))
     }
 
     /// Returns the query string, with every reserved character escaped.
     pub(crate) fn encode(&self) -> String {
         use crate::stdx::encoding::percent::encode;
-        let pairs =
-            self.0.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
+        let pairs = self
+            .0
+            .pairs()
+            .iter()
+            .map(|(name, value)| format!("{}={}", encode(name), encode(value)));
         pairs.collect::<Vec<_>>().join("&")
     }
 
     /// The first value of a parameter, or "".
     pub fn get(&self, name: &str) -> &str {
-        self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
+        self.0.get(name)
     }
 
     /// All values of a parameter.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+        self.0.all(name)
     }
 
     /// Returns a boolean query parameter. As upstream, a parameter without a value is true.
     pub fn flag(&self, name: &str) -> bool {
-        let mut values = self.all(name);
-        values.next().is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE"))
+        self.0.first(name).is_some_and(|value| !matches!(value, "false" | "0" | "False" | "FALSE"))
     }
 
     /// The parameters' names.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|(key, _)| key.as_str())
+        self.0.pairs().iter().map(|(key, _)| key.as_str())
     }
 
     /// Returns whether the parameter is present, even without a value.
     pub fn has(&self, name: &str) -> bool {
-        self.all(name).next().is_some()
+        self.0.first(name).is_some()
     }
 
     fn parse_number_param<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>> {

@@ -78,3 +78,15 @@ pub type Map = serde_json::Map<String, Value>;
 pub use gvk::Gvr;
 pub(crate) use gvk::{GroupKind, GroupVersion, Gvk};
 pub use status::Status;
+
+/// Removes the fields whose value is null, at any depth.
+pub(crate) fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}

@@ -280,19 +280,6 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             queue_metrics::record_work(name, started.elapsed());
         }
     }
-
-    /// The number of keys that are ready or being processed, excluding delayed keys.
-    pub fn len(&self) -> usize {
-        let state = self.inner.state.lock();
-        state.dirty.len()
-            + state.resync.len()
-            + state.processing.keys().filter(|key| !state.dirty.contains_key(key)).count()
-    }
-
-    /// Whether no key is ready or being processed.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
 }
 
 impl<K: Clone + Ord + Hash> State<K> {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::traffic::{Traffic, TrafficOptions};
-use crate::api::context::RequestContext;
 use crate::api::kind::Write;
 use crate::client::User;
 use crate::interfaces::fan_out::{NodeService, NodeServices, StreamingNodeService};
@@ -191,9 +190,8 @@ fn add_process_metrics(node: &runtime::Node) {
 fn prepare_static_pod(mut pod: Value) -> Result<Value, String> {
     let kinds = api::resources::all();
     let kind = kinds.iter().find(|kind| kind.gvk.kind == "Pod").ok_or("no Pod kind")?;
-    let request = &RequestContext::default();
     let user = &User::default();
-    let write = Write { kind, request, user, now: jiff::Timestamp::now(), subresource: "" };
+    let write = Write { user, now: jiff::Timestamp::now(), subresource: "" };
 
     kind.strategy.default(&mut pod);
     kind.strategy.prepare_create(&write, &mut pod);

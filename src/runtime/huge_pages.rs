@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::optional_io::or_log;
 use crate::object::quantity::Quantity;
 use crate::object::well_known::HUGE_PAGES_PREFIX;
+use crate::stdx::os::optional_io::or_log;
 
 /// The host's pages of one size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -41,7 +41,6 @@ pub mod images;
 pub mod kubelet;
 pub mod labels;
 pub mod node;
-mod optional_io;
 pub(crate) mod options;
 pub mod pod;
 pub mod server;

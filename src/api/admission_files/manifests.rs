@@ -9,7 +9,6 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::Timestamp;
 
 use super::config::Directory;
-use crate::api::context::RequestContext;
 use crate::api::kind::{Kind, Write};
 use crate::api::{metadata, resources};
 use crate::client::User;
@@ -129,13 +128,7 @@ fn prepare(kind: &Kind, object: Value) -> Result<Value> {
         "a file cannot use clientConfig.service: set clientConfig.url"
     );
 
-    let write = Write {
-        kind,
-        request: &RequestContext::default(),
-        user: &User::default(),
-        now: Timestamp::UNIX_EPOCH,
-        subresource: "",
-    };
+    let write = Write { user: &User::default(), now: Timestamp::UNIX_EPOCH, subresource: "" };
     let mut errors = metadata::validate_create(kind, &object);
     errors.extend(kind.strategy.validate_create(&write, &object));
 

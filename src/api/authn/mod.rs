@@ -218,16 +218,6 @@ fn mark_authenticated(mut user: User) -> User {
     user
 }
 
-/// Returns the anonymous user for the health and version paths, and `None` for all others.
-pub fn anonymous(path: &str) -> Option<User> {
-    let open = ["/healthz", "/livez", "/readyz", "/version"].contains(&path.trim_end_matches('/'));
-    open.then(|| User {
-        name: ANONYMOUS.to_owned(),
-        groups: vec![UNAUTHENTICATED.to_owned()],
-        ..User::default()
-    })
-}
-
 /// Adds a group unless the user has it.
 pub(crate) fn add_group(user: &mut User, group: &str) {
     if !user.groups.iter().any(|have| have == group) {
@@ -276,16 +266,6 @@ mod tests {
             }
             let got = user.as_ref().map(|user| user.as_ref().map(|user| user.name.as_str()));
             assert_eq!(got.map_err(|status| status.code), expected);
-        }
-    }
-
-    #[test]
-    fn anonymous_sees_health_and_version_only() {
-        for open in ["/healthz", "/livez", "/readyz", "/version", "/version/"] {
-            assert!(anonymous(open).is_some(), "{open}");
-        }
-        for closed in ["/", "/api", "/metrics", "/healthz/etcd", "/readyzz", "/livez/../api"] {
-            assert!(anonymous(closed).is_none(), "{closed}");
         }
     }
 }

@@ -1,38 +1,15 @@
 //! Test helpers that run a kind's defaulting, preparation and validation as the API request handlers do.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use crate::api::context::RequestContext;
-use crate::api::kind::{Kind, Strategy, Write};
+use crate::api::kind::{Strategy, Write};
 use crate::client::User;
-use crate::object::{Gvk, Value};
-
-/// The strategy of kinds that need no kind-specific behavior.
-struct DefaultStrategy;
-
-impl Strategy for DefaultStrategy {}
+use crate::object::Value;
 
 fn with_write_context<T>(subresource: &str, call: impl FnOnce(&Write<'_>) -> T) -> T {
-    let gvk = Gvk::new("", "v1", "Thing");
-    let kind = Kind {
-        gvk: gvk.clone(),
-        resource: "things".to_owned(),
-        singular: "thing".to_owned(),
-        short_names: Vec::new(),
-        categories: Vec::new(),
-        namespaced: true,
-        verbs: Vec::new(),
-        subresources: Vec::new(),
-        storage: ("things".to_owned(), String::new()),
-        storage_version: gvk,
-        strategy: Arc::new(DefaultStrategy),
-        inert: None,
-    };
-    let request = RequestContext::default();
     let now = "2026-01-01T00:00:00Z".parse().unwrap();
     let user = test_user();
-    call(&Write { kind: &kind, request: &request, user: &user, now, subresource })
+    call(&Write { user: &user, now, subresource })
 }
 
 fn test_user() -> User {

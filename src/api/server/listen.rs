@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Poll, ready};
@@ -223,10 +223,11 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
 }
 
 /// Serves HTTP on a connection that has completed its TLS handshake.
-pub async fn connection(
+#[cfg(test)]
+pub(crate) async fn connection(
     api: Arc<Api>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    address: Option<IpAddr>,
+    address: Option<std::net::IpAddr>,
     certificates: Vec<CertificateDer<'static>>,
 ) {
     client_connection(api, stream, Peer { address, certificates }, None).await;

@@ -9,10 +9,11 @@ mod listen;
 
 use std::sync::Arc;
 
-pub use self::listen::{Listener, Protocol, connection, serve};
-pub use super::server_info::version;
+#[cfg(test)]
+pub(crate) use self::listen::connection;
+pub use self::listen::{Listener, Protocol, serve};
 pub(crate) use super::state::endpoint::{Endpoint, EndpointRequest};
-pub use super::state::{Api, Call, Parts};
+pub use super::state::{Api, Parts};
 pub(crate) use super::state::{Check, Metrics};
 use super::{admission, crd_controller};
 

@@ -40,8 +40,6 @@ impl Call {
     /// Returns the request context that the kind's strategy needs to prepare and validate a write.
     pub fn write(&self) -> Write<'_> {
         Write {
-            kind: &self.kind,
-            request: &self.request,
             user: &self.attributes.user,
             now: self.api.clock.now(),
             subresource: &self.attributes.subresource,

@@ -4,13 +4,14 @@ use instant_acme::{Account, AccountCredentials, NewAccount};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
+use super::AcmeConfig;
 use super::failure::Failure;
 use super::transport::Transport;
-use super::{AcmeConfig, sha256_hex};
 use crate::client::{DeleteOptions, Target};
 use crate::object::well_known::SYSTEM_NAMESPACE;
 use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
+use crate::stdx::crypto::sha256_hex;
 
 const CREDENTIALS_KEY: &str = "account.json";
 const EMAIL_KEY: &str = "email";

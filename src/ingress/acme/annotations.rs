@@ -8,7 +8,6 @@ use http::StatusCode;
 use k8s_openapi::api::networking::v1::{Ingress, IngressTLS};
 use serde::{Deserialize, Serialize};
 
-use super::sha256_hex;
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
     Action, HostMatch, Listener, PathMatch, Route, Source, creation_millis,
@@ -17,6 +16,7 @@ pub(super) use crate::object::well_known::annotation::TLS_ACME as OPT_IN;
 use crate::object::well_known::annotation::{ACME_ORDER_PREFIX, CERT_MANAGER_ISSUERS};
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::crypto::sha256_hex;
 
 /// Maximum length of the name part of an annotation key.
 const KEY_NAME_BYTES_MAX: usize = 63;

@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::Secret;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
-use super::sha256_hex;
 use crate::object::well_known::secret_type;
 use crate::reconcile::{Object, ObjectKey};
+use crate::stdx::crypto::sha256_hex;
 
 /// The annotation with the SHA-256 digest of the `tls.crt` that we wrote.
 const DIGEST: &str = "clusterd.io/acme-certificate-sha256";

@@ -56,9 +56,3 @@ pub(super) use self::certificate::{Certificate, is_managed};
 pub(super) use self::controller::AcmeController;
 pub(crate) use self::options::{AcmeConfig, AcmeOptions, parse_email, parse_server};
 pub(crate) use self::settings::AcmeSettings;
-
-use sha2::{Digest, Sha256};
-
-fn sha256_hex(bytes: impl AsRef<[u8]>) -> String {
-    format!("{:x}", Sha256::digest(bytes))
-}

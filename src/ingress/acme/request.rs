@@ -7,11 +7,12 @@ use serde_json::json;
 use super::annotations::{OrderState, is_wildcard, requested_hosts};
 use super::ownership::{Owners, covering_wildcard};
 use super::requesters::{Requester, Requesters};
-use super::{AcmeConfig, names, sha256_hex};
+use super::{AcmeConfig, names};
 use crate::ingress::node::Classes;
 use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::change::Pass;
 use crate::reconcile::{EventType, Object, ObjectKey};
+use crate::stdx::crypto::sha256_hex;
 
 /// What the Ingresses and Gateways of our classes ask for one Secret.
 #[derive(Default)]

@@ -24,6 +24,7 @@ use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
 use crate::object::selector::is_qualified_name;
 use crate::reconcile::reflector::Sink;
 use crate::reconcile::{Informer, Object, ObjectKey};
+use crate::stdx::crypto::sha256_hex;
 
 fn ingress(mut annotations: Value) -> Ingress {
     annotations["kubernetes.io/tls-acme"] = "true".into();

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::stdx::os::optional_io::or_log;
+
 /// The number of files that Docker keeps of a container.
 const ROTATED_FILES_MAX: usize = 5;
 /// Maximum number of open files. Beyond it the oldest is given up, because it occupies the disk.
@@ -50,19 +52,6 @@ impl OpenFile {
     }
 }
 
-/// Returns `None` for a file that cannot be used. A missing one is routine, because Docker rotates and
-/// removes log files. Other errors are logged at debug level, since each poll would repeat them.
-pub(super) fn found_or_log<T>(result: io::Result<T>, path: &Path) -> Option<T> {
-    match result {
-        Ok(value) => Some(value),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => {
-            tracing::debug!(path = %path.display(), %error, "failed to access a container log");
-            None
-        }
-    }
-}
-
 pub(crate) struct LogFiles {
     path: PathBuf,
     /// The files that are not read to their end, oldest first. The newest always stays.
@@ -81,7 +70,7 @@ impl LogFiles {
             Self { path: path.to_owned(), files: VecDeque::new(), offset: 0, position, gaps: 0 };
         files.open_newer_files();
 
-        if let Some(opened) = opened.and_then(|file| found_or_log(OpenFile::new(file), path))
+        if let Some(opened) = opened.and_then(|file| or_log(OpenFile::new(file), path))
             && files.files.iter().all(|known| known.inode != opened.inode)
         {
             files.gaps += u64::from(!files.files.is_empty());
@@ -113,7 +102,7 @@ impl LogFiles {
                 path.push(format!(".{number}"));
             }
             let opened = File::open(&path).map(Arc::new).and_then(OpenFile::new);
-            let Some(file) = found_or_log(opened, Path::new(&path)) else { continue };
+            let Some(file) = or_log(opened, Path::new(&path)) else { continue };
 
             has_found_known = Some(file.inode) == known;
             if has_found_known {
@@ -138,7 +127,7 @@ impl LogFiles {
     /// Returns the next whole lines that fit into `buffer`, or nothing at the end.
     pub(crate) fn read<'a>(&mut self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         // The rotation is checked first: a file that has a successor is complete.
-        if let Some(current) = found_or_log(fs::metadata(&self.path), &self.path) {
+        if let Some(current) = or_log(fs::metadata(&self.path), &self.path) {
             if self.files.back().is_none_or(|newest| newest.inode != current.ino()) {
                 self.open_newer_files();
             } else if self.files.len() == 1 && current.len() == self.offset {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::reconcile::Informer;
+use crate::stdx::os::optional_io::or_log;
 
 /// The capacity of the channel. The kubelet's next list makes up for changes beyond it.
 const CHANGES_MAX: usize = 1024;
@@ -95,7 +96,7 @@ fn send(subscriber: &mpsc::Sender<ContainerChange>, change: &ContainerChange) {
 
 fn open_files(logs: &mut [ContainerLog]) {
     for log in logs.iter_mut().filter(|log| log.file.is_none()) {
-        log.file = files::found_or_log(File::open(&log.path), &log.path).map(Arc::new);
+        log.file = or_log(File::open(&log.path), &log.path).map(Arc::new);
     }
 }
 

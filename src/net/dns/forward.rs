@@ -101,13 +101,8 @@ pub struct Forwarder {
 
 impl Forwarder {
     /// Creates a forwarder that uses the name servers in the resolv.conf at `config`, which is reloaded
-    /// when it changes. `own_address` is skipped, to avoid a loop on hosts that use the cluster DNS.
-    pub fn new(config: PathBuf, own_address: IpAddr, clock: SharedClock) -> Self {
-        Self::for_server(config, DualStack::single(own_address), clock)
-    }
-
-    /// Like [`Self::new`], for a server that may have an address in each family.
-    pub(super) fn for_server(
+    /// when it changes. `own_addresses` are skipped, to avoid a loop on hosts that use the cluster DNS.
+    pub(super) fn new(
         config: PathBuf,
         own_addresses: DualStack<IpAddr>,
         clock: SharedClock,
@@ -581,7 +576,8 @@ mod tests {
     #[test]
     fn cache_entries_expire_and_the_cache_is_bounded() {
         let clock = ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
-        let forwarder = Forwarder::new(PathBuf::from("/nowhere"), OWN, clock.clone());
+        let forwarder =
+            Forwarder::new(PathBuf::from("/nowhere"), DualStack::single(OWN), clock.clone());
         let (key, bytes, end) = cacheable_test_response("example.org", 20);
         forwarder.cache_insert(key.clone(), &bytes, end);
         clock.advance(Duration::from_secs(5));

@@ -5,7 +5,7 @@
 
 use std::future::Future;
 use std::io::{self, IoSlice};
-use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
@@ -60,12 +60,7 @@ pub struct Server {
 
 impl Server {
     /// Returns the response to a request, or `None` if the request should be dropped.
-    pub async fn respond(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let outcome = answer(request, &self.snapshot.load(), transport);
-        self.response_for_outcome(request, transport, outcome, None).await
-    }
-
-    async fn response_for_outcome(
+    pub(super) async fn response_for_outcome(
         &self,
         request: &[u8],
         transport: Transport,
@@ -168,16 +163,6 @@ impl Server {
 
 /// Binds the sockets and serves until `tasks` stop. Returns the bound address, which is useful with port
 /// 0.
-pub fn start(
-    server: Arc<Server>,
-    address: SocketAddrV4,
-    tasks: &Tasks,
-) -> io::Result<SocketAddrV4> {
-    let bound = listen(server, address.into(), tasks)?;
-    Ok(SocketAddrV4::new(*address.ip(), bound.port()))
-}
-
-/// Like [`start`], for an address of either family.
 pub(super) fn listen(
     server: Arc<Server>,
     address: SocketAddr,

@@ -58,7 +58,7 @@ pub(in crate::net) fn start(
     let ranges = config.stacks.iter().flat_map(|stack| [stack.cluster, stack.service]);
     let zone = Zone::for_cluster(&config.cluster_domain, addresses, ranges.collect())?;
 
-    let forwarder = Forwarder::for_server(config.resolv_conf.clone(), addresses, clock);
+    let forwarder = Forwarder::new(config.resolv_conf.clone(), addresses, clock);
     let server = Arc::new(Server {
         snapshot: ArcSwap::from_pointee(zone.snapshot()),
         forwarder: forwarder.with_pods(resolvers),

@@ -1,6 +1,6 @@
 //! Tests of the whole DNS server. Responses are decoded with hickory, an independent implementation.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::answer::Transport;
+use super::answer::{Transport, answer};
 use super::forward::Forwarder;
 use super::overrides::Overrides;
 use super::records::{of_service, tests::service};
-use super::server::{Server, start};
+use super::server::{Server, listen};
 use super::zone::Zone;
 use crate::object::dns_config::DnsConfig;
 use crate::object::dns_config::custom::CustomConfig;
@@ -58,7 +58,7 @@ fn test_server(resolv: PathBuf) -> Arc<Server> {
     let mut zone = test_zone();
     zone.complete();
     let snapshot = ArcSwap::from_pointee(zone.snapshot());
-    let forwarder = Forwarder::new(resolv, OWN.into(), SystemClock::shared());
+    let forwarder = Forwarder::new(resolv, DualStack::single(OWN.into()), SystemClock::shared());
     Arc::new(Server { snapshot, forwarder })
 }
 
@@ -77,13 +77,18 @@ fn encode_query(name: &str, kind: RecordType, size: Option<u16>) -> Vec<u8> {
 async fn resolve(name: &str, kind: RecordType) -> Message {
     let server = test_server(PathBuf::from("/nowhere"));
     let response =
-        server.respond(&encode_query(name, kind, Some(1232)), Transport::Udp).await.unwrap();
+        respond(&server, &encode_query(name, kind, Some(1232)), Transport::Udp).await.unwrap();
     Message::from_vec(&response).unwrap()
 }
 
 /// Formats each answer record as "owner data".
 fn answer_lines(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| format!("{} {}", record.name, record.data)).collect()
+}
+
+async fn respond(server: &Server, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    let outcome = answer(request, &server.snapshot.load(), transport);
+    server.response_for_outcome(request, transport, outcome, None).await
 }
 
 #[tokio::test]
@@ -149,7 +154,7 @@ async fn unknown_names_get_servfail_before_the_first_sync() {
     server.snapshot.store(Arc::new(unsynced));
     for name in ["none.default.svc.cluster.local.", "9.0.43.10.in-addr.arpa."] {
         let request = encode_query(name, RecordType::A, None);
-        let response = server.respond(&request, Transport::Udp).await.unwrap();
+        let response = respond(&server, &request, Transport::Udp).await.unwrap();
         let code = Message::from_vec(&response).unwrap().metadata.response_code;
         assert_eq!(code, ResponseCode::ServFail);
     }
@@ -160,7 +165,7 @@ async fn malformed_requests_get_an_error_code() {
     let server = test_server(PathBuf::from("/nowhere"));
     let valid = encode_query("web.default.svc.cluster.local.", RecordType::A, Some(1232));
     let code = async |bytes: Vec<u8>| {
-        let response = server.respond(&bytes, Transport::Udp).await?;
+        let response = respond(&server, &bytes, Transport::Udp).await?;
         Some(Message::from_vec(&response).unwrap().metadata.response_code)
     };
     for end in 0..valid.len() {
@@ -183,8 +188,8 @@ async fn malformed_requests_get_an_error_code() {
 #[tokio::test]
 async fn long_response_is_truncated_over_udp_and_complete_over_tcp() {
     let tasks = Tasks::new();
-    let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
-    let bound = start(test_server(PathBuf::from("/nowhere")), address, &tasks).unwrap();
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let bound = listen(test_server(PathBuf::from("/nowhere")), address, &tasks).unwrap();
     let many = "many.default.svc.cluster.local.";
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut buffer = vec![0; 4096];
@@ -245,7 +250,7 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
     let server = test_server(resolv.path().to_owned());
     for _ in 0..3 {
         let request = encode_query("Alias.example.org.", RecordType::A, None);
-        let response = server.respond(&request, Transport::Udp).await.unwrap();
+        let response = respond(&server, &request, Transport::Udp).await.unwrap();
         let message = Message::from_vec(&response).unwrap();
         assert_eq!(message.metadata.id, 4711);
         assert_eq!(message.answers.len(), 2);
@@ -253,7 +258,7 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
     }
     assert_eq!(query_count.load(std::sync::atomic::Ordering::SeqCst), 1);
     let request = encode_query("outside.default.svc.cluster.local.", RecordType::A, Some(1232));
-    let response = server.respond(&request, Transport::Udp).await.unwrap();
+    let response = respond(&server, &request, Transport::Udp).await.unwrap();
     assert_eq!(
         answer_lines(&Message::from_vec(&response).unwrap()),
         [
@@ -275,8 +280,11 @@ async fn a_silent_name_server_is_skipped_until_it_answers_a_later_check() {
     std::fs::write(resolv.path(), text).unwrap();
 
     let clock = crate::stdx::clock::ManualClock::at(jiff::Timestamp::UNIX_EPOCH);
-    let forwarder =
-        super::forward::Forwarder::new(resolv.path().to_owned(), OWN.into(), clock.clone());
+    let forwarder = super::forward::Forwarder::new(
+        resolv.path().to_owned(),
+        DualStack::single(OWN.into()),
+        clock.clone(),
+    );
     let ask = async |name: &str| {
         let request = encode_query(name, RecordType::A, None);
         let Ok(question) = super::wire::question(&request) else { panic!("{name}") };
@@ -324,7 +332,7 @@ fn set_overrides(server: &Server, data: &[(&str, &str)]) {
 
 /// Returns the data of the answer records, or the response code of an error.
 async fn answer_data(server: &Server, name: &str, kind: RecordType) -> String {
-    let response = server.respond(&encode_query(name, kind, None), Transport::Udp).await.unwrap();
+    let response = respond(&server, &encode_query(name, kind, None), Transport::Udp).await.unwrap();
     let message = Message::from_vec(&response).unwrap();
     let data: Vec<String> = message.answers.iter().map(|record| record.data.to_string()).collect();
     match message.metadata.response_code {
@@ -360,7 +368,7 @@ async fn rewritten_names_are_answered_under_the_name_that_was_asked_for() {
         ("b.test.", &["b.test. 10.0.0.3"]),
     ] {
         let request = encode_query(name, RecordType::A, None);
-        let response = server.respond(&request, Transport::Udp).await.unwrap();
+        let response = respond(&server, &request, Transport::Udp).await.unwrap();
         assert_eq!(answer_lines(&Message::from_vec(&response).unwrap()), expected);
     }
     assert_eq!(answer_data(&server, "web.apps.test.", RecordType::AAAA).await, "");
@@ -432,7 +440,7 @@ async fn queries_wait_for_the_first_overrides() {
 async fn a_burst_of_local_and_forwarded_queries_is_answered_completely() {
     let (tasks, server) = (Tasks::new(), test_server(PathBuf::from("/nowhere")));
     set_overrides(&server, &[]);
-    let bound = start(server, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0), &tasks).unwrap();
+    let bound = listen(server, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), &tasks).unwrap();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for id in 0..100_u8 {
         let name = if id % 3 == 0 { "node-1." } else { "web.default.svc.cluster.local." };
@@ -521,7 +529,7 @@ async fn a_dual_stack_target_has_one_srv_record_and_both_addresses() {
     for (service, targets, addresses) in [("web", 1, 2), ("db", 2, 3)] {
         let name = format!("_http._tcp.{service}.default.svc.cluster.local.");
         let request = encode_query(&name, RecordType::SRV, None);
-        let response = server.respond(&request, Transport::Tcp).await.unwrap();
+        let response = respond(&server, &request, Transport::Tcp).await.unwrap();
         let message = Message::from_vec(&response).unwrap();
 
         assert_eq!(message.answers.len(), targets, "{service}");

@@ -109,16 +109,6 @@ impl Snapshot {
         let record = RecordData::Address(IpAddr::V6(label.replace('-', ":").parse().ok()?));
         Some(Lookup::Node(Arc::new(encode_records(&BTreeSet::from([&record])))))
     }
-
-    /// Returns the number of names.
-    pub fn len(&self) -> usize {
-        self.nodes.len()
-    }
-
-    /// Returns whether the snapshot has no names.
-    pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty()
-    }
 }
 
 /// Returns the length in bytes of the SOA's owner for an address in `range`: the reverse zone of its /16 in
@@ -398,7 +388,7 @@ mod tests {
     #[test]
     fn empty_non_terminals_exist_while_they_have_descendants() {
         let mut zone = test_zone();
-        let before = zone.snapshot().len();
+        let before = zone.snapshot().nodes.len();
         let owner = parse_dns_name("_http._tcp.web.default.svc.cluster.local");
         let records = RecordsByName::from([(owner, BTreeSet::from([RecordData::Txt("x".into())]))]);
         zone.replace(ObjectKey::new("default", "web"), records);
@@ -411,8 +401,8 @@ mod tests {
             Lookup::Nothing(_)
         ));
         zone.replace(ObjectKey::new("default", "web"), RecordsByName::new());
-        assert_eq!(zone.snapshot().len(), before);
-        assert!(snapshot.len() > before, "an older snapshot does not change");
+        assert_eq!(zone.snapshot().nodes.len(), before);
+        assert!(snapshot.nodes.len() > before, "an older snapshot does not change");
     }
 
     #[test]

@@ -106,7 +106,6 @@ impl CrdSchemaBuilder {
             preserve: preserve || fields.is_empty() || schema["additionalProperties"] == true,
             fields: fields.into_values().collect(),
             atomic: is_atomic(schema),
-            embedded,
             ..Struct::default()
         }
     }

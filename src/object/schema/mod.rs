@@ -172,8 +172,6 @@ pub struct Struct {
     pub atomic: bool,
     /// Whether unknown fields are preserved instead of pruned.
     pub preserve: bool,
-    /// Whether this is an embedded resource (`x-kubernetes-embedded-resource`).
-    pub embedded: bool,
 }
 
 impl Struct {

@@ -1,4 +1,4 @@
-//! Schema-driven defaulting and pruning.
+//! Schema-driven defaulting.
 //!
 //! Defaults that depend on other fields, such as a Deployment's strategy, belong to the kind's strategy
 //! in the API server.
@@ -11,11 +11,6 @@ impl Root<'_> {
     /// kinds, because Go omits them.
     pub fn default(&self, value: &mut Value) {
         apply_struct_defaults(self.schemas, self.get(), value);
-    }
-
-    /// Removes fields that the schema does not declare.
-    pub fn prune(&self, value: &mut Value) {
-        prune_struct(self.schemas, self.get(), value);
     }
 }
 
@@ -38,7 +33,7 @@ fn apply_struct_defaults(schemas: &Schemas, definition: &Struct, value: &mut Val
 
     map.retain(|name, inner| {
         let Some(field) = definition.field(name) else { return true };
-        for_each_struct_value(schemas, &field.ty, inner, apply_struct_defaults);
+        apply_defaults(schemas, &field.ty, inner);
         definition.name.is_empty()
             || field.required
             || field.default.is_some()
@@ -54,45 +49,25 @@ fn is_empty(field: &Field, value: &Value) -> bool {
     }
 }
 
-fn prune_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
-    let Value::Object(map) = value else { return };
-    if !definition.preserve {
-        map.retain(|name, _| {
-            definition.field(name).is_some()
-                || (definition.embedded
-                    && matches!(name.as_str(), "apiVersion" | "kind" | "metadata"))
-        });
-    }
-
-    for (name, inner) in map.iter_mut() {
-        if let Some(field) = definition.field(name) {
-            for_each_struct_value(schemas, &field.ty, inner, prune_struct);
-        }
-    }
-}
-
-fn for_each_struct_value(
-    schemas: &Schemas,
-    ty: &Type,
-    value: &mut Value,
-    each: fn(&Schemas, &Struct, &mut Value),
-) {
+fn apply_defaults(schemas: &Schemas, ty: &Type, value: &mut Value) {
     match (ty, value) {
-        (Type::Struct(id), value) => each(schemas, schemas.get(*id), value),
-        (Type::SchemaOr(_, id), value @ Value::Object(_)) => each(schemas, schemas.get(*id), value),
+        (Type::Struct(id), value) => apply_struct_defaults(schemas, schemas.get(*id), value),
+        (Type::SchemaOr(_, id), value @ Value::Object(_)) => {
+            apply_struct_defaults(schemas, schemas.get(*id), value)
+        }
         (Type::SchemaOr(_, id), Value::Array(items)) => {
             for item in items {
-                each(schemas, schemas.get(*id), item);
+                apply_struct_defaults(schemas, schemas.get(*id), item);
             }
         }
         (Type::List(list), Value::Array(items)) => {
             for item in items {
-                for_each_struct_value(schemas, &list.item, item, each);
+                apply_defaults(schemas, &list.item, item);
             }
         }
         (Type::Map(map), Value::Object(values)) => {
             for item in values.values_mut() {
-                for_each_struct_value(schemas, &map.item, item, each);
+                apply_defaults(schemas, &map.item, item);
             }
         }
         _ => {}
@@ -106,11 +81,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn defaulting_and_pruning_recurse_into_lists() {
+    fn defaulting_recurses_into_lists() {
         let root = builtin().root(&Gvk::new("", "v1", "Service")).unwrap();
-        let mut value = json!({"spec": {"ports": [{"port": 80, "what": 1}], "x": {}}});
+        let mut value = json!({"spec": {"ports": [{"port": 80}]}});
         root.default(&mut value);
-        root.prune(&mut value);
         assert_eq!(
             value,
             json!({"metadata": {}, "status": {"loadBalancer": {}},

@@ -143,7 +143,6 @@ fn body_depth_limit_is_enforced() {
     let mut merged = crate::object::patch::strategic::apply(crd, &deep, &deep).unwrap();
     assert_eq!(merged, deep);
     crd.default(&mut merged);
-    crd.prune(&mut merged);
     // serde_json must be able to parse every accepted object, even inside a list.
     let list = format!(r#"{{"items":[{merged}]}}"#);
     assert!(serde_json::from_str::<Value>(&list).is_ok());

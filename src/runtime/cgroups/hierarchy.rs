@@ -11,8 +11,8 @@ use anyhow::Context;
 use super::limits::{CgroupLimits, Version};
 use super::systemd;
 use crate::runtime::host_paths::CGROUP_ROOT;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::cgroup::Cgroups;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The environment variable that names the parent of the node's root cgroup, for nested hosts with the

@@ -14,8 +14,8 @@ use crate::model::predicates::{Amounts, amounts, pod_limits};
 use crate::object::well_known::HUGE_PAGES_PREFIX;
 use crate::runtime::host_paths::CGROUP_ROOT;
 use crate::runtime::huge_pages::{self, Pool};
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::{PodContainer, PodModel};
+use crate::stdx::os::optional_io::or_log;
 
 /// The limits in bytes for one container, by resource name. A size without a limit cannot be used.
 pub(in crate::runtime) struct HugePageLimits {

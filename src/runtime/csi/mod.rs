@@ -11,11 +11,9 @@ pub(crate) mod node_status;
 pub(crate) mod registry;
 mod volume;
 
-use sha2::{Digest, Sha256};
-
 pub(crate) use volume::Volume;
 
 /// The hex SHA-256 of the concatenated strings, as upstream uses in staging paths.
 pub(crate) fn sha256_hex(parts: &[&str]) -> String {
-    Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+    crate::stdx::crypto::sha256_hex(parts.concat())
 }

@@ -8,9 +8,9 @@
 
 use bytes::Bytes;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use crate::runtime::engine::{ContainerEngine, Result};
+use crate::stdx::crypto::sha256_hex;
 
 /// The image of pod sandboxes. Its tag changes only with `embedded/pause`, not with each release, so that
 /// upgrades leave no old copies on a node.
@@ -32,10 +32,6 @@ struct EmbeddedImage<'a> {
     path: &'a str,
     env: Vec<String>,
     user: &'a str,
-}
-
-fn sha256_hex(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn append_file(builder: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) {

@@ -18,11 +18,11 @@ use tokio_util::io::ReaderStream;
 
 use super::{embedded, pull, with_tag};
 use crate::runtime::engine::EngineError;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::encoding::text;
 use crate::stdx::os::files;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::RESTART;
 use crate::stdx::tasks::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::backoff::Backoff;

@@ -24,11 +24,11 @@ use super::{ImageError, ImageRequest, extract, waiting_state};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Host;
 use crate::runtime::engine::ContainerOptions;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::{self, IMAGE_VOLUMES, Volumes};
 use crate::stdx::ids;
+use crate::stdx::os::optional_io::or_log;
 
 /// The directory of extracted image volumes, in the kubelet's directory.
 const STORE: &str = "image-volumes";

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::os::sysctl::{SysctlError, Sysctls};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::{RESTART, Tasks};

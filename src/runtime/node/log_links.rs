@@ -11,7 +11,7 @@ use crate::model::container_logs::{ContainerChange, ContainerLog, ContainerLogs}
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::host_paths::LOG_DIRECTORY;
 use crate::runtime::labels;
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 
 /// Maximum length of a symlink's file name, excluding `.log` (Linux allows 255 bytes in total).
 const STEM_BYTES_MAX: usize = 251;

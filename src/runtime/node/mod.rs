@@ -27,9 +27,9 @@ use self::image_status::ImageStatus;
 use self::resources::{ResourceList, resource_list};
 use super::csi::node_status::CONTROLLER_ATTACHES;
 use super::engine::EngineFeatures;
-use super::optional_io::or_log;
+use super::volumes::state::write_options;
 use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
-use crate::client::{PatchKind, Target, WriteOptions};
+use crate::client::{PatchKind, Target};
 use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
@@ -37,6 +37,7 @@ use crate::object::well_known::label;
 use crate::object::{Gvr, Map, Status, meta, time};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Object};
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::Policy;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
@@ -180,10 +181,6 @@ fn is_transient(error: &Status) -> bool {
 
 fn nodes_gvr() -> Gvr {
     Gvr::new("", "v1", "nodes")
-}
-
-fn write_options() -> WriteOptions {
-    WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
 }
 
 /// The Node's last known pod CIDRs. They are remembered after the Node is deleted: the pods keep

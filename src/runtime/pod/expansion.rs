@@ -44,7 +44,7 @@ pub(super) fn parts(text: &str) -> impl Iterator<Item = Part<'_>> {
 /// The strings for one program exceed their budget.
 #[derive(Debug, thiserror::Error)]
 #[error("{subject} is too large: {source}")]
-pub(in crate::runtime) struct TooLarge {
+pub(crate) struct TooLarge {
     subject: &'static str,
     source: Exceeded,
 }

@@ -19,10 +19,10 @@ use crate::model::predicates::is_terminal;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Informer, Object, ObjectKey};
 use crate::runtime::SharedKubelet;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::os::files;
+use crate::stdx::os::optional_io::or_log;
 
 /// The file in the kubelet's directory that holds the last valid text of each manifest.
 const VALID_MANIFESTS_FILE: &str = "static-pods.json";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::runtime::engine::Usage;
 use crate::runtime::host_paths::CGROUP_ROOT;
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 
 /// cgroup v2 reports CPU time in microseconds.
 const NANOS_PER_MICRO: u64 = 1000;

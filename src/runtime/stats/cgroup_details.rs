@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::cgroup::{Cgroups, read_key_values, read_number};
 use super::pressure::Pressures;
 use crate::runtime::host_paths::CGROUP_ROOT;
-use crate::runtime::optional_io::read_or_empty;
+use crate::stdx::os::optional_io::read_or_empty;
 
 const MICROS_PER_SECOND: f64 = 1e6;
 const NANOS_PER_SECOND: f64 = 1e9;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::runtime::Host;
 use crate::runtime::engine::Usage;
-use crate::runtime::optional_io::{or_log, read_or_empty};
+use crate::stdx::os::optional_io::{or_log, read_or_empty};
 
 pub(crate) use super::interface::Interface;
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::cgroup::Cgroups;
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 
 const MICROS_PER_SECOND: f64 = 1e6;
 

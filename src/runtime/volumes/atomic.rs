@@ -11,8 +11,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use super::content::Files;
-use crate::runtime::optional_io::or_log;
 use crate::stdx::ids;
+use crate::stdx::os::optional_io::or_log;
 
 /// The symlink to the current payload directory.
 const DATA: &str = "..data";

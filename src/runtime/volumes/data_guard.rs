@@ -26,10 +26,10 @@ use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage}
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::State;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, Kubelet, labels};
 use crate::stdx::os::files;
+use crate::stdx::os::optional_io::or_log;
 
 /// The file in the node's directory that holds [`first_revision`].
 const FIRST_REVISION_FILE: &str = "volume-records-since";

@@ -20,7 +20,7 @@ use super::system::run_on_blocking_thread;
 use crate::model::attachment::VolumeId;
 use crate::model::local_path::DRIVER;
 use crate::runtime::NodeConfig;
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 
 const FILE: &str = "mounts.json";
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{Worker, plan, removed};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// An exited container. It lacks the engine's error message, which may quote a Secret.

@@ -19,6 +19,7 @@ pub(super) use self::plugin_sets::PluginUse;
 use super::cycle::CycleSettings;
 use super::extenders::Extender;
 use super::queue::POD_BACKOFF;
+use crate::object::remove_nulls;
 use crate::object::schema::decode::yaml_documents;
 use crate::stdx::tasks::backoff::Backoff;
 
@@ -141,6 +142,7 @@ impl File {
         let [document] = documents.as_mut_slice() else {
             bail!("expected one YAML document, found {}", documents.len());
         };
+        // A key without a value, such as `enabled:` above entries that are commented out, counts as absent.
         remove_nulls(document);
 
         let unused: Vec<_> =
@@ -212,17 +214,5 @@ impl File {
 
         // The name becomes a label of metrics, which live as long as the process.
         Ok(ProfileConfig { name: name.leak(), changed_plugins, arguments, cycle })
-    }
-}
-
-/// A key without a value, such as `enabled:` above entries that are commented out, counts as absent.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
     }
 }

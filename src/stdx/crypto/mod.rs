@@ -8,3 +8,10 @@ pub(crate) mod aead;
 pub(crate) mod generate;
 pub(crate) mod keys;
 pub(crate) mod p521;
+
+use sha2::{Digest, Sha256};
+
+/// Returns the SHA-256 digest of `bytes` in lowercase hexadecimal.
+pub(crate) fn sha256_hex(bytes: impl AsRef<[u8]>) -> String {
+    format!("{:x}", Sha256::digest(bytes))
+}

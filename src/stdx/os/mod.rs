@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `files` | atomic replacement of our own files |
+//! | `optional_io` | access to files that may be missing |
 //! | `confined` | paths below a directory that someone else controls |
 //! | `mounts`, `selinux` | mount tables and bind mounts; labels for containers |
 //! | `program`, `memory` | running a program with limits; measuring child processes |
@@ -17,6 +18,7 @@ pub(crate) mod descriptors;
 pub(crate) mod files;
 pub(crate) mod memory;
 pub(crate) mod mounts;
+pub(crate) mod optional_io;
 pub(crate) mod program;
 pub(crate) mod selinux;
 pub(crate) mod sudo;

@@ -1,7 +1,7 @@
 //! The task supervisor, which is the only place that calls `tokio::spawn`.
 //!
 //! A bare spawn swallows panics and outlives its owner. Here, each task has a name, an exit policy
-//! (fatal, restart with backoff, or run once) and a shutdown deadline. A panic in one feature is logged
+//! (restart with backoff, or run once) and a shutdown deadline. A panic in one feature is logged
 //! and restarts only that feature. Shutdown waits for the tasks in reverse start order.
 //!
 //! | module | contents |
@@ -39,8 +39,6 @@ use super::tasks::data_plane::DataPlane;
 /// What happens when a task returns or panics.
 #[derive(Clone, Copy, Debug)]
 pub enum Policy {
-    /// Shut down all tasks, because the process cannot continue without this one.
-    Fatal,
     /// Restart the task after a backoff.
     Restart(Backoff),
     /// Let the task end. An error or panic is logged.
@@ -170,11 +168,6 @@ impl Tasks {
                         if let Err(reason) = reason {
                             tracing::error!(task = %label, "task failed: {reason}");
                         }
-                        return;
-                    }
-                    Policy::Fatal => {
-                        let reason = reason.err().unwrap_or_else(|| "ended".to_owned());
-                        tasks.fail(format!("task {label}: {reason}"));
                         return;
                     }
                     Policy::Restart(backoff) => {
@@ -360,9 +353,9 @@ mod tests {
     async fn fatal_error_in_a_child_group_stops_the_parent() {
         let tasks = Tasks::new();
         let child = tasks.child();
-        child.spawn("dies", Policy::Fatal, |_| async { anyhow::bail!("no disk") });
+        child.fail("no disk".to_owned());
         tasks.stop_token().cancelled().await;
-        assert_eq!(tasks.failure().as_deref(), Some("task dies: no disk"));
+        assert_eq!(tasks.failure().as_deref(), Some("no disk"));
         tasks.shutdown().await;
     }
 }

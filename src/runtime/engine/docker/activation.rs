@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use super::{EngineError, Result};
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 const PROC: &str = "/proc";

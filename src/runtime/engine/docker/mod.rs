@@ -36,8 +36,8 @@ use super::{
     OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::object::lifecycle::HealthTimes;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::operations::EngineRequest;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::retry::Retry;
 use crate::stdx::tasks::thread_safety::prove_send_and_sync;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The mount points of cgroup v2, and of the v1 controller that Docker cannot run without.

@@ -8,8 +8,8 @@ use std::{fs, io};
 use super::copy::{self, CopyPaths, LogCopy};
 use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::runtime::node::log_links;
-use crate::runtime::optional_io::or_log;
 use crate::stdx::clock::{Clock, SharedClock};
+use crate::stdx::os::optional_io::or_log;
 
 /// How much of one container's log a round copies. Docker's longest line has about 100 KB.
 const BUFFER_BYTES: usize = 256 << 10;

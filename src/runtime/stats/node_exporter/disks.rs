@@ -6,9 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::fs::{StatVfs, StatVfsMountFlags};
 
-use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::machine;
 use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::stdx::os::optional_io::or_log;
 
 /// File systems without a block device that store data locally. Network file systems are left out,
 /// because `statvfs` does not return while their server is down.

@@ -6,9 +6,9 @@ mod disks;
 mod network;
 
 use crate::object::version::git_version;
-use crate::runtime::optional_io::read_or_empty;
 use crate::stdx::metrics::process::{TICKS_PER_SECOND, boot_seconds};
 use crate::stdx::metrics::{ScrapeTimeFamily, write_value};
+use crate::stdx::os::optional_io::read_or_empty;
 
 /// The columns of a CPU's line in `/proc/stat`.
 const CPU_MODES: [&str; 8] =

@@ -1,8 +1,8 @@
 //! node-exporter's series of network interfaces and protocols.
 
-use crate::runtime::optional_io::read_or_empty;
 use crate::runtime::stats::machine;
 use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::stdx::os::optional_io::read_or_empty;
 
 /// The counters of an [`machine::Interface`] in one direction, in their order.
 const INTERFACE_COUNTERS: [(&str, &str); 4] =

@@ -22,12 +22,12 @@ use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::Container;
 use crate::runtime::hook_output::HookError;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::worker::hooks::{record_failure, run_exec};
 use crate::runtime::{Kubelet, labels};
 use crate::stdx::encoding::duration;
+use crate::stdx::os::optional_io::or_log;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A hook occupies one of the node's few turns for backups, for which other namespaces wait.

@@ -14,8 +14,8 @@ use super::store::{self, RECORD, REPLICA, SlotRecord, Store, WORK};
 use crate::model::local_path::is_valid_volume_handle;
 use crate::model::volume_copies::{Directory, Inventory, StandbyCopy};
 use crate::runtime::csi;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::{disk_failure, presence};
+use crate::stdx::os::optional_io::or_log;
 use crate::volume_worker::job::Origin;
 use crate::volume_worker::transfer;
 

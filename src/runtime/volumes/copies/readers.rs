@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::interrupt::Interrupt;
-use crate::runtime::optional_io::or_log;
+use crate::stdx::os::optional_io::or_log;
 
 /// For how long the start of a container gives way to a job.
 const START_DELAY_MAX: Duration = Duration::from_secs(5);

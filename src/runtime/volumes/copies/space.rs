@@ -17,11 +17,11 @@ use crate::model::volume_copies::RetainedData;
 use crate::reconcile::EventType;
 use crate::runtime::Kubelet;
 use crate::runtime::eviction::Signal;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::machine::{self, Disk};
 use crate::runtime::volumes::local_path::disk_image_size;
 use crate::runtime::volumes::system::{is_btrfs, run_on_blocking_thread};
 use crate::runtime::volumes::{disk_failure, tree};
+use crate::stdx::os::optional_io::or_log;
 use crate::volume_worker::job::{Origin, Reserve};
 
 /// Copies go while this much of the disk is still free above the eviction thresholds.

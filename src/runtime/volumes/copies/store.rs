@@ -27,11 +27,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::volume_copies::{Keep, RetainedData, Slot};
-use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::host;
 use crate::runtime::volumes::system::{remove_file, run_on_blocking_thread};
 use crate::stdx::ids;
 use crate::stdx::os::files;
+use crate::stdx::os::optional_io::or_log;
 use crate::volume_worker::job::{Origin, SNAPSHOT};
 
 /// The directory of all copies, in the storage directory.

@@ -13,11 +13,11 @@ use super::{description, hooks, inventory, live, promotion, space};
 use crate::client::PatchKind;
 use crate::model::volume_copies::{INVENTORY_DIGEST, RetainedData};
 use crate::reconcile::Object;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::disk_failure;
 use crate::runtime::volumes::local_path::MOUNT_POINTS;
 use crate::runtime::volumes::state::write_options;
 use crate::runtime::{Kubelet, SharedKubelet, cgroups};
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::RESTART;
 
 /// How often a node looks at its storage directory and its free space. Neither announces a change.

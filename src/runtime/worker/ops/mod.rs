@@ -30,7 +30,6 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
 use crate::runtime::engine::{Container, ContainerOptions, ContainerSpec, EngineError, State};
 use crate::runtime::node::cri_logs;
-use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
@@ -46,6 +45,7 @@ use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
+use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// Timeout for the initial sync of the Service informer.

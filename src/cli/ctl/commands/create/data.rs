@@ -182,7 +182,7 @@ impl ConfigMap {
         if self.append_hash {
             let mut content =
                 json!({"binaryData": binary, "data": data, "kind": "ConfigMap", "name": name});
-            super::fields::remove_nulls(&mut content);
+            crate::object::remove_nulls(&mut content);
             name = name_with_hash(&name, &content);
         }
 

@@ -12,18 +12,6 @@ pub(super) fn int_or_string(text: &str) -> Value {
     text.parse::<i32>().map_or_else(|_| text.into(), Value::from)
 }
 
-/// Removes the fields whose value is null, at any depth.
-pub(super) fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
-}
-
 /// Adds the escapes that Go's JSON encoder writes, for JSON whose bytes must equal kubectl's.
 pub(super) fn escape_like_go(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());

@@ -157,7 +157,7 @@ impl Create {
     /// Opens no session for a client dry run, so that manifests can be written without a cluster.
     async fn generate(&self, generator: &Generator, global: &GlobalFlags) -> anyhow::Result<()> {
         let mut object = generator.manifest(global).await?;
-        fields::remove_nulls(&mut object);
+        crate::object::remove_nulls(&mut object);
 
         if generator.is_namespaced()
             && let Some(namespace) = global.namespace.as_deref().filter(|name| !name.is_empty())

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::fields::{non_empty, remove_nulls};
+use super::fields::non_empty;
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::session::Session;
 use crate::client::{Client, Target, WriteOptions};
-use crate::object::{Gvr, Value, meta};
+use crate::object::{Gvr, Value, meta, remove_nulls};
 use crate::stdx::encoding::duration;
 
 /// Arguments of `ctl create token`.
