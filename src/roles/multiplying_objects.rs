@@ -91,7 +91,13 @@ fn a_projected_volume_is_small_or_refused() {
         });
         let volume = decode(json!({"name": "v", "projected": {"sources": sources_json}}));
         let model = pod(json!({"name": "c"}));
-        let files = content::files(&model, &volume, &snapshot_with_value(bytes), &Tokens::new());
+        let files = content::files_within(
+            content::VOLUME_BYTES_MAX,
+            &model,
+            &volume,
+            &snapshot_with_value(bytes),
+            &Tokens::new(),
+        );
 
         let total = bytes * sources * items;
         assert!(if files.is_ok() { total <= 16 * MIB } else { total > 15 * MIB });
@@ -118,7 +124,11 @@ fn a_service_makes_a_bounded_number_of_rules() {
         let state = ServiceState { service, slices: vec![slice] };
         let node = NodeInfo { name: "n".into(), dns: [10, 43, 0, 10].into() };
 
-        assert!(planner::plan(&state, &node, &ReservedPorts::default()).len() < 140_000);
+        assert!(
+            planner::plan(&state, &node, None, &ReservedPorts::default(), &Default::default())
+                .len()
+                < 140_000
+        );
         assert!(fits || ports * (addresses + 1) * (endpoints + 1) > 60_000);
         fits
     });

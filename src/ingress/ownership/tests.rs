@@ -189,7 +189,9 @@ impl Cluster {
         let mut services = self.all::<Service>(SERVICES);
         services.retain(|service| {
             let state = ServiceState { service: service.clone(), slices: Vec::new() };
-            planner::plan(&state, &node, &ReservedPorts::default()).keys().any(|it| it.1 == key)
+            planner::plan(&state, &node, None, &ReservedPorts::default(), &Default::default())
+                .keys()
+                .any(|it| it.1 == key)
         });
         services.iter().map(|service| service.namespace().to_owned()).collect()
     }

@@ -119,7 +119,7 @@ pub(crate) struct Strategy {
 
 /// A field of a struct.
 #[derive(Debug, Clone)]
-pub(crate) struct Field {
+pub struct Field {
     /// The field's name in JSON.
     pub name: Name,
     /// The field's schema type.

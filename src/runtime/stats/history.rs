@@ -26,7 +26,7 @@ const WINDOW_MAX: Duration = Duration::from_secs(60);
 
 /// The resource usage of a running container.
 #[derive(Clone, Debug)]
-pub(crate) struct ContainerStats {
+pub struct ContainerStats {
     /// The container's pod.
     pub pod: Arc<core::Pod>,
     /// The container's name.

@@ -16,7 +16,7 @@ const DEFAULT_MODE: i32 = 0o644;
 /// The mode of a token file that is owned by the pod's user or `fsGroup`.
 const TOKEN_MODE: u32 = 0o600;
 /// The limit of one volume, which is built in memory. A ConfigMap or a Secret has at most 1 MiB.
-pub(super) const VOLUME_BYTES_MAX: usize = 16 * MIB;
+pub(crate) const VOLUME_BYTES_MAX: usize = 16 * MIB;
 /// What a file or a key costs besides its name and its content.
 const ENTRY_BYTES: usize = 64;
 
@@ -25,7 +25,7 @@ pub type Files = BTreeMap<String, File>;
 
 /// Why a volume's files cannot be computed, in upstream's wording.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ContentError {
+pub(crate) enum ContentError {
     #[error("volume {0:?} has no source that this node supports")]
     UnsupportedSource(String),
     #[error(transparent)]
@@ -44,7 +44,7 @@ pub(super) enum ContentError {
 }
 
 /// Returns the files of a volume, which may take up to `bytes_max` in memory.
-pub(super) fn files_within(
+pub(crate) fn files_within(
     bytes_max: usize,
     model: &PodModel,
     volume: &core::Volume,

@@ -230,7 +230,7 @@ pub(crate) type Elements = BTreeMap<ElementKey, Value>;
 
 /// Returns the nftables set elements of one Service. It skips reserved node addresses and ports, and the
 /// frontends in `in_use`, which programs of the host have.
-pub(super) fn plan(
+pub(crate) fn plan(
     state: &ServiceState,
     node: &NodeInfo,
     zone: Option<&str>,

@@ -92,7 +92,8 @@ pub(super) fn check_volume(object: &Value) -> Result<Finding, Finding> {
     } else if let Some(plugin) = Plugin::of_json(&object["spec"]) {
         NeedsStep.because(format!("it belongs to {}", plugin.driver), KEEP_DRIVER)
     } else if let Some(flex) = &volume.flex_volume {
-        let step = "Install the driver on the nodes (docs/reference/csi.md#deprecated-volume-features).";
+        let step =
+            "Install the driver on the nodes (docs/reference/csi.md#deprecated-volume-features).";
         NeedsStep.because(format!("it belongs to {}", flex.driver), step)
     } else if volume.nfs.is_some() {
         NeedsStep.because("it is an NFS export", NFS_CLIENT)
