@@ -213,11 +213,6 @@ impl FakeServer {
             .collect()
     }
 
-    /// Returns the group and name of each resource that has ever had an object.
-    pub fn resources(&self) -> Vec<(String, String)> {
-        self.inner.state.lock().collections.keys().cloned().collect()
-    }
-
     fn set_uid_and_timestamp(&self, object: &mut Value) {
         if meta::uid(object).is_empty() {
             meta::set(object, &["metadata", "uid"], ids::uid());

@@ -332,7 +332,7 @@ fn set_overrides(server: &Server, data: &[(&str, &str)]) {
 
 /// Returns the data of the answer records, or the response code of an error.
 async fn answer_data(server: &Server, name: &str, kind: RecordType) -> String {
-    let response = respond(&server, &encode_query(name, kind, None), Transport::Udp).await.unwrap();
+    let response = respond(server, &encode_query(name, kind, None), Transport::Udp).await.unwrap();
     let message = Message::from_vec(&response).unwrap();
     let data: Vec<String> = message.answers.iter().map(|record| record.data.to_string()).collect();
     match message.metadata.response_code {

@@ -100,7 +100,7 @@ impl GateRules {
         table.add_chain("tunnel-from-node", None);
         if let Some(uplink) = &self.uplink {
             table.add_rule("tunnel-from-node", |rule| {
-                rule.from_link(&exactly(uplink)).verdict(Verdict::Accept);
+                rule.comes_from_link(&exactly(uplink)).verdict(Verdict::Accept);
             });
         }
         table.add_rule("tunnel-from-node", |rule| self.close(rule.fails_reverse_path_check()));
@@ -137,7 +137,7 @@ impl GateRules {
         }
 
         for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
-            table.add_rule(chain, |rule| _ = rule.from_link(link).verdict(to));
+            table.add_rule(chain, |rule| _ = rule.comes_from_link(link).verdict(to));
         }
     }
 
@@ -148,7 +148,7 @@ impl GateRules {
         });
 
         for bridge in &self.docker_bridges {
-            table.add_rule("from-pod", |rule| self.close(rule.to_link(&exactly(bridge))));
+            table.add_rule("from-pod", |rule| self.close(rule.goes_to_link(&exactly(bridge))));
         }
     }
 
@@ -189,7 +189,7 @@ impl GateRules {
         let imitations =
             PUBLISHED_HOP_LIMIT - PUBLISHED_HOPS_MAX..=PUBLISHED_HOP_LIMIT + PUBLISHED_HOPS_MAX;
         table.add_chain(DIRECT, None).add_rule(DIRECT, |rule| {
-            rule.from_link(POD_LINK_PREFIX).has_hop_limit_in(imitations);
+            rule.comes_from_link(POD_LINK_PREFIX).has_hop_limit_in(imitations);
             rule.set_hop_limit(USUAL_HOP_LIMIT);
         });
 
@@ -215,7 +215,7 @@ impl GateRules {
         const CHAIN: &str = "ipvs-placeholder";
 
         add_base_chain(table, CHAIN, INPUT);
-        table.add_rule(CHAIN, |rule| _ = rule.from_link(LOOPBACK).verdict(Verdict::Accept));
+        table.add_rule(CHAIN, |rule| _ = rule.comes_from_link(LOOPBACK).verdict(Verdict::Accept));
         table.add_rule(CHAIN, |rule| {
             rule.connection_mark_bit(SERVICE_MARK | IPVS_MARK, true).verdict(Verdict::Accept);
         });
@@ -267,8 +267,9 @@ impl GateRules {
             let published = format!("{copy}-published");
 
             table.add_chain(&published, None);
-            table
-                .add_rule(&published, |rule| _ = rule.from_link(LOOPBACK).verdict(Verdict::Accept));
+            table.add_rule(&published, |rule| {
+                _ = rule.comes_from_link(LOOPBACK).verdict(Verdict::Accept)
+            });
             self.divert_pods(table, &published, pods, Verdict::Jump(CLUSTER_IPS));
             table.add_rule(&published, |rule| _ = rule.verdict(Verdict::Jump(&copy)));
             if base.drops_by_default {
@@ -303,7 +304,7 @@ impl GateRules {
 
         table.add_rule(chain, |rule| {
             match &clause.link {
-                LinkMatch::Only(name) => _ = rule.from_link(&exactly(name)),
+                LinkMatch::Only(name) => _ = rule.comes_from_link(&exactly(name)),
                 LinkMatch::AllBut(names) => {
                     for name in names {
                         rule.not_from_link(&exactly(name));

@@ -43,13 +43,13 @@ type Rule = (&'static [&'static str], fn(&mut Expr<'_>));
 /// Their number differs from that in 0.4.0, which is how each release knows to replace those of the other.
 static RULES: [Rule; 5] = [
     (&["-i", "cld+"], |rule| {
-        rule.from_link(POD_LINK_PREFIX);
+        rule.comes_from_link(POD_LINK_PREFIX);
     }),
     (&["-i", "clusterd-+", "-o", "cld+"], |rule| {
-        rule.from_link(TUNNEL_LINK_PREFIX).to_link(POD_LINK_PREFIX);
+        rule.comes_from_link(TUNNEL_LINK_PREFIX).goes_to_link(POD_LINK_PREFIX);
     }),
     (&["-o", "cld+", "-m", "connmark", "--mark", "0x0/0x800000"], |rule| {
-        rule.to_link(POD_LINK_PREFIX).has_connection_mark(0, UNPUBLISHED_MARK);
+        rule.goes_to_link(POD_LINK_PREFIX).has_connection_mark(0, UNPUBLISHED_MARK);
     }),
     (&["-m", "connmark", "--mark", "0x200000/0xa00000"], |rule| {
         rule.has_connection_mark(SERVICE_MARK, SERVICE_MARK | UNPUBLISHED_MARK);

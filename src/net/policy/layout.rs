@@ -60,7 +60,7 @@ pub(super) fn replace_table(transaction: &mut Transaction, settings: &Settings, 
 fn add_unused_family_guard(transaction: &mut Transaction) {
     let chain = "guard-prerouting";
     transaction.add_chain(chain, Some(GUARD_HOOK)).add_rule(chain, |rule| {
-        rule.from_link(POD_LINK_PREFIX).verdict(Verdict::Drop);
+        rule.comes_from_link(POD_LINK_PREFIX).verdict(Verdict::Drop);
     });
 }
 
@@ -102,7 +102,7 @@ fn add_base_chains(transaction: &mut Transaction, cluster: IpCidr) {
     if transaction.ip_family() == Family::V4 {
         let no_source = IpCidr::new(Family::V4.unspecified(), 8);
         transaction.add_rule("egress-input", |rule| {
-            rule.from_link(POD_LINK_PREFIX).source_address(register(0));
+            rule.comes_from_link(POD_LINK_PREFIX).source_address(register(0));
             rule.in_cidr(register(0), no_source, true).verdict(Verdict::Drop);
         });
     }

@@ -368,7 +368,7 @@ fn add_masquerade_chain(transaction: &mut Transaction, layout: &Layout) {
         });
     }
     transaction.add_rule(chain, |rule| {
-        rule.to_link(TUNNEL_LINK_PREFIX).source_address(register(0));
+        rule.goes_to_link(TUNNEL_LINK_PREFIX).source_address(register(0));
         rule.in_cidr(register(0), layout.cluster, false).masquerade();
     });
     transaction.add_rule(chain, |rule| {
@@ -401,18 +401,18 @@ fn add_prerouting_guard(transaction: &mut Transaction, layout: &Layout) {
     transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
         transaction.add_rule(chain, |rule| {
-            rule.from_link(link).source_address(register(0));
+            rule.comes_from_link(link).source_address(register(0));
             rule.in_cidr(register(0), loopback, true).verdict(Verdict::Drop);
         });
         transaction.add_rule(chain, |rule| {
-            rule.from_link(link).destination_address(register(0));
+            rule.comes_from_link(link).destination_address(register(0));
             rule.in_cidr(register(0), loopback, true).verdict(Verdict::Drop);
         });
     }
 
     // A pod may send only from its own address. NetworkPolicy identifies pods by it.
     transaction.add_rule(chain, |rule| {
-        rule.from_link(POD_LINK_PREFIX).fails_reverse_path_check().verdict(Verdict::Drop);
+        rule.comes_from_link(POD_LINK_PREFIX).fails_reverse_path_check().verdict(Verdict::Drop);
     });
 
     if layout.family() == Family::V6 {
@@ -427,16 +427,16 @@ fn add_link_scope_rules(transaction: &mut Transaction, chain: &str, layout: &Lay
 
     // Link-local and unspecified sources pass the reverse path check. A router advertisement has one.
     transaction.add_rule(chain, |rule| {
-        rule.from_link(POD_LINK_PREFIX).source_address(register(0));
+        rule.comes_from_link(POD_LINK_PREFIX).source_address(register(0));
         rule.in_cidr(register(0), layout.cluster, false).verdict(Verdict::Drop);
     });
 
     transaction.add_rule(chain, |rule| {
-        rule.from_link(POD_LINK_PREFIX).is_neighbour_discovery().verdict(Verdict::Accept);
+        rule.comes_from_link(POD_LINK_PREFIX).is_neighbour_discovery().verdict(Verdict::Accept);
     });
     for range in [link_local, multicast] {
         transaction.add_rule(chain, |rule| {
-            rule.from_link(POD_LINK_PREFIX).destination_address(register(0));
+            rule.comes_from_link(POD_LINK_PREFIX).destination_address(register(0));
             rule.in_cidr(register(0), range, true).verdict(Verdict::Drop);
         });
     }
@@ -459,21 +459,21 @@ fn add_filter_chains(transaction: &mut Transaction, layout: &Layout) {
     }
 
     transaction.add_rule("guard-forward", |rule| {
-        rule.to_link(NODE_LINK).reject();
+        rule.goes_to_link(NODE_LINK).reject();
     });
     // Another proxy does not set our mark.
     if layout.has_other_proxy {
         transaction.add_rule("guard-output", |rule| {
-            rule.to_link(NODE_LINK).destination_was_translated().verdict(Verdict::Accept);
+            rule.goes_to_link(NODE_LINK).destination_was_translated().verdict(Verdict::Accept);
         });
     }
     // Added Service CIDRs are routed to the node link. Here, DNATed packets still show that link.
     transaction.add_rule("guard-output", |rule| {
-        rule.to_link(NODE_LINK).connection_mark_bit(SERVICE_MARK, false).reject();
+        rule.goes_to_link(NODE_LINK).connection_mark_bit(SERVICE_MARK, false).reject();
     });
     transaction.add_rule("guard-output", |rule| {
         let redirect = icmp_redirect_type(layout.family());
-        rule.to_link(POD_LINK_PREFIX).icmp_type(redirect).verdict(Verdict::Drop);
+        rule.goes_to_link(POD_LINK_PREFIX).icmp_type(redirect).verdict(Verdict::Drop);
     });
 
     transaction.add_chain("guard-input", netfilter_hook("filter", INPUT, PRIORITY_FILTER));

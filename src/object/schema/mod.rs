@@ -136,7 +136,7 @@ pub struct Field {
     /// The OpenAPI default value.
     pub default: Option<Box<Value>>,
     /// The strategic merge patch strategy, if it is not the default.
-    pub strategy: Option<Box<Strategy>>,
+    pub(crate) strategy: Option<Box<Strategy>>,
     /// The field's protobuf number, preceded by those of the enclosing messages that JSON inlines. Unused
     /// entries are 0.
     pub numbers: [u16; 3],

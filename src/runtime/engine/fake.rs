@@ -50,7 +50,6 @@ struct FakeState {
     /// The grace period of each stop request, by container id.
     stops: BTreeMap<String, Vec<Duration>>,
     unreachable: bool,
-    start_errors: BTreeMap<String, String>,
     pullable: BTreeSet<String>,
     pulls: Vec<(String, Option<Credentials>)>,
     /// The password that a pull needs, by image name.
@@ -181,11 +180,6 @@ impl FakeEngine {
         F: Fn(&ContainerSpec, &[String]) -> (String, i32) + Send + Sync + 'static,
     {
         self.state.lock().exec = Some(Box::new(handler));
-    }
-
-    /// Makes containers of this image fail to start with `error`.
-    pub fn refuse_start(&self, image: &str, error: &str) {
-        self.state.lock().start_errors.insert(image.to_owned(), error.to_owned());
     }
 
     /// Appends to a container's log.
@@ -370,19 +364,7 @@ impl ContainerEngine for FakeEngine {
         let event = {
             let mut host = self.lock_state_if_reachable()?;
             let now = self.clock.now();
-            let errors = host.start_errors.clone();
             let (spec, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
-
-            if let Some(error) = errors.get(&spec.image) {
-                container.state = State::Exited {
-                    code: 127,
-                    started_at: None,
-                    finished_at: now,
-                    oom: false,
-                    error: error.clone(),
-                };
-                return Err(EngineError::Failed(error.clone()));
-            }
 
             container.state = State::Running { pid: 1, started_at: now };
             container_event(container, EventKind::Started)

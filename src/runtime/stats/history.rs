@@ -42,7 +42,7 @@ pub struct ContainerStats {
     /// CPU, memory and process usage.
     pub usage: Usage,
     /// The interfaces of the pod's network namespace.
-    pub interfaces: Vec<Interface>,
+    pub(crate) interfaces: Vec<Interface>,
 }
 
 /// The usage of a node and its containers at one point in time.

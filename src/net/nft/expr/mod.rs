@@ -275,12 +275,12 @@ impl<'a> Expr<'a> {
     }
 
     /// Matches if the input interface name starts with `prefix`.
-    pub(crate) fn from_link(&mut self, prefix: &str) -> &mut Self {
+    pub(crate) fn comes_from_link(&mut self, prefix: &str) -> &mut Self {
         self.load_meta(6, 1).compare(1, 0, prefix.as_bytes())
     }
 
     /// Matches if the output interface name starts with `prefix`.
-    pub(crate) fn to_link(&mut self, prefix: &str) -> &mut Self {
+    pub(crate) fn goes_to_link(&mut self, prefix: &str) -> &mut Self {
         self.load_meta(7, 1).compare(1, 0, prefix.as_bytes())
     }
 

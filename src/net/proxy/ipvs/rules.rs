@@ -84,7 +84,7 @@ pub(in crate::net::proxy) fn add_chains(
     let reroute = |rule: &mut Expr<'_>| {
         rule.not_to_link(LOOPBACK).destination_is_local(true).toggle_packet_mark(IPVS_MARK);
     };
-    let reset_own = |rule: &mut Expr<'_>| reset(rule.to_link(NODE_LINK));
+    let reset_own = |rule: &mut Expr<'_>| reset(rule.goes_to_link(NODE_LINK));
     add("ipvs-output", "route", OUTPUT, PRIORITY_OUTPUT_AFTER_IPVS, &[&reroute, &reset_own]);
 
     let remote = |rule: &mut Expr<'_>| layout::masquerade_to_remote_endpoint(rule, layout);
