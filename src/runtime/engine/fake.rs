@@ -364,7 +364,7 @@ impl ContainerEngine for FakeEngine {
         let event = {
             let mut host = self.lock_state_if_reachable()?;
             let now = self.clock.now();
-            let (spec, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
+            let (_, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
 
             container.state = State::Running { pid: 1, started_at: now };
             container_event(container, EventKind::Started)
