@@ -289,7 +289,7 @@ async fn the_volumes_stay_if_the_result_of_a_stop_hook_cannot_be_read() {
         {"apiGroups": [""], "resources": without_events, "verbs": ["*"]}]);
     shop.grant("dev", rules).await;
 
-    shop.assert_refused("--as dev stack rm shop --volumes", "cannot read the events");
+    shop.assert_refused("--as dev stack rm shop --volumes", "events is forbidden");
     assert_eq!(shop.ctl("get -n shop pvc -o name").trim(), "persistentvolumeclaim/data");
 }
 
