@@ -19,7 +19,6 @@
 //! | `node_drain` | requests to empty a node |
 //! | `authors` | the users as whom controllers act |
 //! | `closings`, `closed_ports`, `pod_traffic` | what an upgrade, a firewall and a join refuse |
-//! | `oldest_release` | which hosts are too old for this release |
 //! | `default_addresses` | where a node's Docker publishes ports |
 //! | `hub_view` | a federation hub's share of a workload |
 
@@ -48,7 +47,6 @@ pub(crate) mod migration;
 pub(crate) mod network_policy;
 pub(crate) mod new_volume;
 pub(crate) mod node_drain;
-pub(crate) mod oldest_release;
 pub(crate) mod ownership;
 pub(crate) mod pod_credentials;
 pub(crate) mod pod_traffic;

@@ -15,6 +15,7 @@
 //! | `pod_support` | the pod fields that nodes do not implement, which cause a warning |
 //! | `pod_security`, `pod_resources`, `quota`, `device_quota` | what a pod may do, and what it uses |
 //! | `csi_migration` | in-tree cloud volumes, translated for their CSI drivers |
+//! | `oldest_release` | which hosts are too old for this release |
 //!
 //! The other modules hold the names and rules of one feature each, such as `helm`, `ingress` or `rollout`.
 //! Those that the API server needs must be here, because it cannot import `model`.
@@ -45,6 +46,7 @@ pub(crate) mod names;
 pub(crate) mod node_identity;
 pub(crate) mod node_ports;
 pub(crate) mod numbers;
+pub(crate) mod oldest_release;
 pub mod patch;
 pub(crate) mod pod_resources;
 pub(crate) mod pod_security;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use crate::api::context::Attributes;
 use crate::api::query::Query;
-use crate::model::oldest_release;
 use crate::object::annotations::STACK_LABEL;
+use crate::object::oldest_release;
 use crate::object::stack::FIELD_MANAGER;
 use crate::object::status::{Result, Status};
 

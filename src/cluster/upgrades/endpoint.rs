@@ -25,7 +25,7 @@ use crate::api::masters::ca_rotation;
 use crate::api::object_store::failure;
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::cluster::membership::endpoints::version::SaveSnapshot;
-use crate::model::oldest_release::{self, OLDEST};
+use crate::object::oldest_release::{self, OLDEST};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, time};
 use crate::stdx::clock::SharedClock;

@@ -44,9 +44,10 @@ pub(super) async fn check(cluster: &Hosts, upgrade: &Upgrade) -> Result<(), Stat
     pods.sort_unstable();
     pods.dedup();
     let message = format!(
-        "nothing was changed, because the earlier release would hide data of these pods at their next \
-         start: {}. Their anonymous volumes are in the PVCs anonymous.SERVICE, which that release does \
-         not mount. The data stays in them. To go on anyway, pass --allow-hidden-data",
+        "nothing was changed, because the earlier release would hide data of these pods at their \
+         next start: {}. Their anonymous volumes are in the PVCs anonymous.SERVICE, which that \
+         release does not mount. The data stays in them. To go on anyway, pass \
+         --allow-hidden-data",
         list_names(&pods)
     );
     Err(Status::failure(409, "Conflict", message))

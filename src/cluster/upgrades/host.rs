@@ -23,8 +23,8 @@ use super::protocol::{
 use super::release::{Architecture, Checksum, Release, ReleaseError};
 use crate::interfaces::fan_out::NodeService;
 use crate::interfaces::node::{NodeBody, full_body};
-use crate::model::oldest_release::{self, OLDEST};
 use crate::object::Status;
+use crate::object::oldest_release::{self, OLDEST};
 use crate::stdx::os::files::{RUNNING_EXECUTABLE, is_same_file};
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::blocking::spawn_blocking;

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use anyhow::Context as _;
 
 use super::executable::STAGED_SUFFIX;
-use crate::model::oldest_release;
+use crate::object::oldest_release;
 
 /// Fails if this executable is staged, and the host that has started it is too old.
 pub(crate) async fn check() -> anyhow::Result<()> {

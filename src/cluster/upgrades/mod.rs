@@ -7,7 +7,7 @@
 //! - Masters go first, and last in a rollback. The leader is the last of the masters.
 //! - A master restarts only when `membership::restart_safety` allows it, and no host during a CA rotation.
 //! - A host with trusted keys installs only a release that one of them has signed.
-//! - No host goes to a release before the previous one, or comes from one (`model::oldest_release`).
+//! - No host goes to a release before the previous one, or comes from one (`object::oldest_release`).
 //! - The first failure stops the upgrade. A host whose new process fails its trial puts the old file back.
 //! - Progress is in the store, so a new leader goes on. A restored cluster does not.
 //!

@@ -25,7 +25,7 @@ use crate::store::{Keyspace, Store};
 /// an upgrade could not be rolled back.
 const LOWEST_VERSION: u32 = LAYERED_IMAGES;
 
-/// What each new leader runs, in this order, after the default objects exist and before the controllers start.
+/// What each new leader runs, in this order, between creating the default objects and the controllers.
 const STEPS: [(&str, Start); 2] = [
     // Takes from all nodes the rights to routes that release 0.2.0 gave them.
     ("NodeRights", |deps, _| {

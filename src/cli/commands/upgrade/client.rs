@@ -16,8 +16,8 @@ use crate::cluster::upgrades::endpoint::{self, Command, PATH};
 use crate::cluster::upgrades::protocol::{CHUNK_BYTES, ChunkHeader, Received};
 use crate::cluster::upgrades::release::Archive;
 use crate::cluster::upgrades::state::Upgrade;
-use crate::model::oldest_release;
 use crate::object::Status;
+use crate::object::oldest_release;
 
 /// How long a command is repeated while a host is unavailable, as it is during a restart.
 const PATIENCE: Duration = Duration::from_secs(8);

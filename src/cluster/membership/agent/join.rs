@@ -23,7 +23,7 @@ use crate::client::servers::{Server, run_hedged_attempts};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
 use crate::cluster::membership::outage::MasterOutageTracker;
 use crate::cluster::membership::token::JoinToken;
-use crate::model::oldest_release;
+use crate::object::oldest_release;
 use crate::object::well_known::signer;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::net::connector;

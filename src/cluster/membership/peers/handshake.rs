@@ -14,7 +14,7 @@ use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::certificates::member;
 use crate::certificates::{self, ClientTlsOptions, Leaf};
-use crate::model::oldest_release;
+use crate::object::oldest_release;
 use crate::stdx::encoding::format;
 use crate::stdx::net::connector;
 use crate::stdx::net::ip::join_host_port;

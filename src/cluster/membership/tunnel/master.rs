@@ -28,7 +28,7 @@ use crate::certificates::member;
 use crate::client::User;
 use crate::client::http::status_from_response;
 use crate::interfaces::node::{Connection, NodeBody, NodeStreams, full_body};
-use crate::model::oldest_release::TooOld;
+use crate::object::oldest_release::TooOld;
 use crate::object::status::{Result, Status};
 use crate::stdx::net::relay::relay;
 use crate::stdx::tasks::Tasks;

@@ -33,9 +33,10 @@ const WARNED_HOSTS_MAX: usize = 100;
 /// A host runs a release before [`OLDEST`].
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "clusterd {} is too old to run in one cluster with clusterd {}. To upgrade, stop clusterd on every \
-     host, replace the executable on all of them, and start them again. A host that already runs the \
-     new release can keep running (docs/reference/upgrades.md#from-a-release-before-040)",
+    "clusterd {} is too old to run in one cluster with clusterd {}. To upgrade, stop clusterd \
+     on every host, replace the executable on all of them, and start them again. A host that \
+     already runs the new release can keep running \
+     (docs/reference/upgrades.md#from-a-release-before-040)",
     .release.as_ref().map_or_else(|| format!("before {OLDEST}"), Version::to_string),
     build_info::description()
 )]
