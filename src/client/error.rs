@@ -1,12 +1,12 @@
 //! Client-side errors, and the classification of errors that callers act on.
 //!
 //! [`Client`](super::Client) reports every failure as a [`Status`], including those that never reached a
-//! server. This module both creates and recognizes them, so that callers need not inspect messages.
+//! server. Their [`ErrorOrigin`] tells them apart, so that callers need not inspect messages.
 
 use std::time::Duration;
 
 use super::servers::Server;
-use crate::object::status::Status;
+use crate::object::status::{ErrorOrigin, Status};
 use crate::stdx::net::ip::join_host_port;
 
 /// client-go's error message for a request on a single object without a name.
@@ -47,30 +47,12 @@ impl ServerError {
 /// Converts a failure to reach a server, or to read its response, into a 503 Status.
 pub(crate) fn transport_error(error: impl std::fmt::Display) -> Status {
     let message = format!("Unable to connect to the server: {error}");
-    Status { is_transport_error: true, ..Status::failure(503, "ServiceUnavailable", message) }
+    Status { origin: ErrorOrigin::Transport, ..Status::failure(503, "ServiceUnavailable", message) }
 }
 
-/// Classifies a failed request as a client-side, transport or API error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
-    /// The client rejected the request without sending it.
-    InvalidRequest,
-    /// No server could be reached, or reading the response failed.
-    Transport,
-    /// Any other error, normally one that a server responded with.
-    Api,
-}
-
-impl ErrorKind {
-    pub(crate) fn from_status(status: &Status) -> Self {
-        if status.is_transport_error {
-            Self::Transport
-        } else if status.message == EMPTY_NAME_MESSAGE {
-            Self::InvalidRequest
-        } else {
-            Self::Api
-        }
-    }
+/// Returns the error for a request on a single object without a name, which the client does not send.
+pub(crate) fn empty_name_error() -> Status {
+    Status { origin: ErrorOrigin::Client, ..Status::bad_request(EMPTY_NAME_MESSAGE) }
 }
 
 /// Returns whether the server was unreachable or failed (5xx), as opposed to rejecting the request.
@@ -84,13 +66,13 @@ mod tests {
 
     #[test]
     fn errors_are_classified_by_origin_and_retryability() {
-        for (status, kind, retryable) in [
-            (transport_error("connection refused"), ErrorKind::Transport, true),
-            (Status::bad_request(EMPTY_NAME_MESSAGE), ErrorKind::InvalidRequest, false),
-            (Status::unavailable("no leader"), ErrorKind::Api, true),
-            (Status::expired("too old resource version"), ErrorKind::Api, false),
+        for (status, origin, retryable) in [
+            (transport_error("connection refused"), ErrorOrigin::Transport, true),
+            (empty_name_error(), ErrorOrigin::Client, false),
+            (Status::unavailable("no leader"), ErrorOrigin::Server, true),
+            (Status::bad_request(EMPTY_NAME_MESSAGE), ErrorOrigin::Server, false),
         ] {
-            assert_eq!((ErrorKind::from_status(&status), is_retryable(&status)), (kind, retryable));
+            assert_eq!((status.origin, is_retryable(&status)), (origin, retryable));
         }
     }
 }

@@ -32,9 +32,21 @@ pub struct Status {
     /// The `continue` token of an expired list (`metadata.continue`), if any.
     #[serde(skip)]
     pub continue_token: Option<String>,
-    /// Whether this process could not reach the server, or could not read its response.
+    /// Where the request has failed.
     #[serde(skip)]
-    pub is_transport_error: bool,
+    pub origin: ErrorOrigin,
+}
+
+/// Where a request has failed: in a server, or already in this process's client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ErrorOrigin {
+    /// A server responded with the error, or it has neither of the origins below.
+    #[default]
+    Server,
+    /// The client rejected the request without sending it.
+    Client,
+    /// No server could be reached, or reading the response failed.
+    Transport,
 }
 
 /// `metav1.StatusDetails`: the affected object and the causes of a failure.

@@ -2,8 +2,7 @@
 
 use std::io;
 
-use crate::client::error::ErrorKind;
-use crate::object::status::Status;
+use crate::object::status::{ErrorOrigin, Status};
 use crate::stdx::os::sudo;
 
 /// The exit code of a failed command.
@@ -50,11 +49,10 @@ pub fn format_error(error: &anyhow::Error) -> Option<String> {
 
 /// Formats an API error. `message` is `status.message`, optionally prefixed with context.
 pub fn format_status(status: &Status, message: &str) -> String {
-    let kind = ErrorKind::from_status(status);
-    if kind == ErrorKind::Transport && message == status.message {
+    if status.origin == ErrorOrigin::Transport && message == status.message {
         return message.to_owned();
     }
-    if kind == ErrorKind::InvalidRequest {
+    if status.origin == ErrorOrigin::Client {
         return format!("error: {message}");
     }
 
@@ -100,7 +98,7 @@ fn format_invalid(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::http::EMPTY_NAME_MESSAGE;
+    use crate::client::error::empty_name_error;
     use crate::object::Gvr;
     use crate::object::status::FieldError;
 
@@ -118,8 +116,7 @@ mod tests {
             format_error(&error).unwrap(),
             "The Pod \"x\" is invalid: spec.containers: Required value"
         );
-        let empty_name = Status::bad_request(EMPTY_NAME_MESSAGE);
-        assert_eq!(format_status(&empty_name, "in x: no name"), "error: in x: no name");
+        assert_eq!(format_status(&empty_name_error(), "in x: no name"), "error: in x: no name");
         let error = anyhow::anyhow!("timed out");
         assert_eq!(format_error(&error).unwrap(), "error: timed out");
     }

@@ -23,7 +23,7 @@ use super::connections::{Connections, Credentials, StreamSlot};
 use super::credentials::{
     CredentialRefresher, CredentialSource, bearer_header, tls_config_with_roots,
 };
-use super::error::transport_error;
+use super::error::{empty_name_error, transport_error};
 use super::kubeconfig::Access;
 use super::node_feed::reader::Replicas;
 use super::request_metrics::{OVER_HTTPS, method_label};
@@ -37,8 +37,6 @@ use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 use crate::stdx::net::tls::TrustedCertificates;
 use crate::stdx::tasks::Tasks;
-
-pub(crate) use super::error::EMPTY_NAME_MESSAGE;
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -284,7 +282,7 @@ pub(crate) fn status_from_response(code: u16, body: &[u8]) -> Status {
 /// the collection, and a DELETE would remove all of its objects.
 pub(crate) fn object_path(target: &Target) -> Result<String> {
     match target.name.is_empty() {
-        true => Err(Status::bad_request(EMPTY_NAME_MESSAGE)),
+        true => Err(empty_name_error()),
         false => Ok(request_path(target)),
     }
 }
@@ -580,7 +578,7 @@ mod tests {
             http.delete(&binding, &DeleteOptions::default()).await,
         ];
         for response in responses {
-            assert_eq!(response.unwrap_err().message, EMPTY_NAME_MESSAGE);
+            assert_eq!(response.unwrap_err(), empty_name_error());
         }
     }
 

@@ -16,11 +16,10 @@ use serde_json::json;
 
 use crate::cli::ctl::output::{self, OutputFormat};
 use crate::cli::ctl::session::Session;
-use crate::client::error::ErrorKind;
 use crate::client::http::with_query;
 use crate::model::finding::{Finding, PATH};
 use crate::object::Value;
-use crate::object::status::{Result, Status};
+use crate::object::status::{ErrorOrigin, Result, Status};
 use crate::stdx::encoding::duration;
 
 /// The time for a response, unless `--request-timeout` is set.
@@ -95,7 +94,7 @@ fn explain_failure(status: Status) -> anyhow::Result<Finding> {
              each other. Pods keep running without one.",
             )
             .command("sudo journalctl -u clusterd -n 50");
-    if ErrorKind::from_status(&status) != ErrorKind::Transport {
+    if status.origin != ErrorOrigin::Transport {
         return Ok(unavailable);
     }
 

@@ -16,7 +16,7 @@ use clap::Args;
 
 use crate::cli::ctl::session::Session;
 use crate::client::ListOptions;
-use crate::client::http::EMPTY_NAME_MESSAGE;
+use crate::client::error::EMPTY_NAME_MESSAGE;
 use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
