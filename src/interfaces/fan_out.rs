@@ -18,7 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::node::{NodeBody, NodeStreams, SharedNodeStreams, full_body};
-use crate::object::status::{Result, Status};
+use crate::object::status::{Details, Result, Status};
 use crate::stdx::sort::StableSort;
 
 /// The prefix of the paths of node services. The service's name follows.
@@ -40,6 +40,8 @@ const SILENT_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const NAMED_FAILURES_MAX: usize = 10;
 /// The start of every warning about missing data.
 pub(crate) const PARTIAL_RESULT: &str = "partial result: ";
+/// The kind in the details of an error about a node.
+const NODES: &str = "nodes";
 
 /// The node's side of a fan-out.
 #[async_trait]
@@ -147,12 +149,20 @@ pub(crate) struct NodeFailure {
 
 impl fmt::Display for NodeFailure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = format!("node {:?}", self.node);
-        match self.status.message.starts_with(&name) {
-            true => out.write_str(&self.status.message),
-            false => write!(out, "{name}: {}", self.status.message),
+        let Status { message, details, .. } = &self.status;
+        match details {
+            Some(about) if about.kind == NODES && about.name == self.node => out.write_str(message),
+            _ => write!(out, "node {:?}: {message}", self.node),
         }
     }
+}
+
+/// Returns the error for a node that cannot be called because it is in `state`, such as "not connected".
+/// Both the message and the details name the node, so a [`NodeFailure`] does not name it again.
+pub(crate) fn node_unavailable(node: &str, state: &str) -> Status {
+    let details = Details { kind: NODES.to_owned(), name: node.to_owned(), ..Details::default() };
+    let message = format!("node {node:?} is {state}");
+    Status { details: Some(Box::new(details)), ..Status::unavailable(message) }
 }
 
 /// The outcome of a fan-out. Both lists are sorted by node.
@@ -171,11 +181,6 @@ pub(crate) fn partial_warnings(failures: &[NodeFailure]) -> Vec<String> {
         warnings.push(format!("{PARTIAL_RESULT}{more} more nodes did not respond"));
     }
     warnings
-}
-
-/// Returns whether any of a result's warnings says that data is missing.
-pub(crate) fn is_partial(warnings: &[String]) -> bool {
-    warnings.iter().any(|warning| warning.starts_with(PARTIAL_RESULT))
 }
 
 /// The master's side of a fan-out.
@@ -364,7 +369,7 @@ pub(crate) mod testing {
         async fn call(&self, name: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
             match self.0.get(name) {
                 Some(Some(services)) => services.call(name, request).await,
-                _ => Err(Status::unavailable(format!("node {name:?} is not connected"))),
+                _ => Err(node_unavailable(name, "not connected")),
             }
         }
     }
@@ -471,7 +476,6 @@ mod tests {
             "partial result: node \"e\": refused",
         ];
         assert_eq!(warnings, expected);
-        assert!(is_partial(&warnings));
         let many = partial_warnings(&vec![gathered.failures[0].clone(); 25]);
         assert_eq!(many[10..], ["partial result: 15 more nodes did not respond"]);
     }

@@ -15,10 +15,11 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::interfaces::fan_out::node_unavailable;
 use crate::interfaces::node::{
     Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly, full_body,
 };
-use crate::object::status::{Details, Result, Status};
+use crate::object::status::{Result, Status};
 
 /// For this long after the master starts, a request to an unconnected node waits for the node's tunnel
 /// instead of failing. All nodes reconnect within this time.
@@ -157,9 +158,7 @@ impl NodeRegistry {
         tokio::select! {
             biased;
             response = streams.call(node, request) => response.map(Some),
-            () = self.until_unreachable(node) => {
-                Err(Status::unavailable(format!("node {node:?} is unreachable")))
-            }
+            () = self.until_unreachable(node) => Err(node_unavailable(node, "unreachable")),
         }
     }
 
@@ -183,8 +182,8 @@ impl NodeRegistry {
 /// Returns the error for a node without a tunnel. It is retryable, because another master may have a
 /// tunnel to the node, or the node may reconnect soon.
 fn not_connected_error(node: &str) -> Status {
-    let mut status = Status::unavailable(format!("node {node:?} is not connected"));
-    status.details = Some(Box::new(Details { retry_after_seconds: 1, ..Details::default() }));
+    let mut status = node_unavailable(node, "not connected");
+    status.details.get_or_insert_default().retry_after_seconds = 1;
     status
 }
 

@@ -19,7 +19,7 @@ use super::prefetch::Prefetched;
 use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, SelectionText, StatusRequest};
 use super::queues::{Queues, tenant_id};
 use crate::interfaces::fan_out::{
-    FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
+    FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, partial_warnings,
 };
 use crate::object::Status;
 use crate::observability::monitoring::promql::{self, Limits, Output, Query, Steps};
@@ -149,7 +149,8 @@ impl ClusterQuerier {
         Ok(RunningQuery { _turn: Arc::new(turn), scope: Arc::new(scope.clone()), deadline })
     }
 
-    /// Evaluates a query. If nodes are missing from the result, its warnings say so.
+    /// Evaluates a query. If nodes are missing from the result, the output is partial, and its warnings
+    /// name them.
     pub(crate) async fn query(
         &self,
         query: Arc<Query>,
@@ -222,6 +223,7 @@ impl ClusterQuerier {
         let evaluate = move || {
             let (data, mut warnings) = merge_samples(responses, series_max, samples_max)?;
             let mut output = query.evaluate(steps, data, &limits)?;
+            output.is_partial = !warnings.is_empty();
             warnings.append(&mut output.warnings);
             output.warnings = warnings;
             Ok(finish(output))
@@ -374,7 +376,7 @@ impl rules::Querier for ClusterQuerier {
 }
 
 pub(super) fn rule_result(output: Output) -> InstantResult {
-    InstantResult { is_partial: is_partial(&output.warnings), value: output.value }
+    InstantResult { is_partial: output.is_partial, value: output.value }
 }
 
 fn rules_unavailable(reason: impl std::fmt::Display) -> QueryError {
@@ -521,6 +523,7 @@ pub(super) mod tests {
             matches!(&output.value, promql::Value::Vector(it) if it.len() == 1 && it[0].1 == 4.0)
         );
         assert_eq!(output.warnings, ["partial result: node \"c\" is not connected"]);
+        assert!(output.is_partial);
         let refused = count_samples(&querier(4)).await.err().unwrap();
         assert!(refused.to_string().contains("more than 4 samples"), "{refused}");
     }

@@ -6,7 +6,6 @@ use http::{Response, StatusCode};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::interfaces::fan_out::is_partial;
 use crate::interfaces::node::NodeBody;
 use crate::interfaces::service::json_response;
 use crate::observability::monitoring::promql::{Output, Value, format_value};
@@ -76,39 +75,45 @@ impl Success {
         }
     }
 
-    fn finish(mut self, warnings: &[String], infos: &[String]) -> Self {
+    fn finish(mut self, warnings: &[String], infos: &[String], is_partial: bool) -> Self {
         for (name, texts) in [(",\"warnings\":", warnings), (",\"infos\":", infos)] {
             if !texts.is_empty() {
                 self.push(name);
                 self.push_json(&texts);
             }
         }
-        self.push(if is_partial(warnings) { ",\"isPartial\":true}" } else { "}" });
+        self.push(if is_partial { ",\"isPartial\":true}" } else { "}" });
         self
     }
 
-    pub(super) fn data(data: &impl Serialize, warnings: &[String]) -> Self {
+    fn begin_with(data: &impl Serialize) -> Self {
         let mut out = Self::begin(json_size(data));
         out.push_json(data);
-        out.finish(warnings, &[])
+        out
+    }
+
+    /// Renders `data`. `gaps` are the warnings about what is missing from it.
+    pub(super) fn data(data: &impl Serialize, gaps: &[String]) -> Self {
+        Self::begin_with(data).finish(gaps, &[], !gaps.is_empty())
     }
 
     /// Renders data that is already JSON.
     pub(super) fn raw_data(json: &[u8]) -> Self {
         let mut out = Self::begin(json.len());
         out.0.extend_from_slice(json);
-        out.finish(&[], &[])
+        out.finish(&[], &[], false)
     }
 
     pub(super) fn list<T: Serialize>(selected: Selected<T>, limit: usize) -> Self {
         let Selected { items, mut warnings } = selected;
+        let is_partial = !warnings.is_empty();
         let items = truncate(&items, limit, &mut warnings);
-        Self::data(&items, &warnings)
+        Self::begin_with(&items).finish(&warnings, &[], is_partial)
     }
 
     /// Renders the result of a query. `time` is that of an instant query.
     pub(super) fn query_result(output: Output, time: i64, limit: usize) -> Self {
-        let Output { value, mut warnings, infos } = output;
+        let Output { value, mut warnings, infos, is_partial } = output;
         let mut out = Self::begin(expected_bytes(&value, limit));
 
         match &value {
@@ -144,7 +149,7 @@ impl Success {
         }
 
         out.push("}");
-        out.finish(&warnings, &infos)
+        out.finish(&warnings, &infos, is_partial)
     }
 
     pub(super) fn into_response(mut self) -> Response<NodeBody> {
@@ -195,9 +200,9 @@ mod tests {
     use super::*;
     use crate::observability::monitoring::storage::{Sample, Series};
 
-    fn render(value: Value, warnings: &[&str], limit: usize) -> serde_json::Value {
-        let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
-        let output = Output { value, warnings, infos: Vec::new() };
+    fn render(value: Value, gaps: &[&str], limit: usize) -> serde_json::Value {
+        let warnings = gaps.iter().map(|text| (*text).to_owned()).collect();
+        let output = Output { value, warnings, infos: Vec::new(), is_partial: !gaps.is_empty() };
         serde_json::from_slice(&Success::query_result(output, 1500, limit).0).unwrap()
     }
 
@@ -245,7 +250,8 @@ mod tests {
             [Value::Matrix(vec![series; 5000]), Value::Vector(vec![(labels, sample.value); 5000])]
         {
             let capacity = ENVELOPE_BYTES + expected_bytes(&value, usize::MAX);
-            let output = Output { value, warnings: Vec::new(), infos: Vec::new() };
+            let output =
+                Output { value, warnings: Vec::new(), infos: Vec::new(), is_partial: false };
             let Success(json) = Success::query_result(output, sample.time, usize::MAX);
 
             assert_eq!(json.capacity(), capacity);
@@ -260,5 +266,14 @@ mod tests {
         assert_eq!(response["data"]["result"].as_array().unwrap().len(), 2);
         assert_eq!(response["warnings"], json!(["partial result: node", TRUNCATED]));
         assert_eq!(response["isPartial"], true);
+    }
+
+    #[test]
+    fn a_list_is_partial_if_it_has_gaps_but_not_if_it_is_only_truncated() {
+        for (warnings, expected) in [(vec![], None), (vec!["a gap".to_owned()], Some(true))] {
+            let Success(json) = Success::list(Selected { items: vec![1, 2], warnings }, 1);
+            let response: serde_json::Value = serde_json::from_slice(&json).unwrap();
+            assert_eq!(response["isPartial"].as_bool(), expected);
+        }
     }
 }

@@ -18,7 +18,6 @@ use super::promql::{self, Steps};
 use super::scope::Scope;
 use super::storage::{Labels, METRIC_NAME, NAMESPACE};
 use crate::client::{ListOptions, SharedClient, Target};
-use crate::interfaces::fan_out::is_partial;
 use crate::interfaces::service::{ComputedApi, Parameters};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
@@ -136,7 +135,7 @@ impl SeriesReader {
         };
 
         values.retain(|(_, value)| value.is_finite());
-        if values.is_empty() && is_partial(&output.warnings) {
+        if values.is_empty() && output.is_partial {
             let warnings = output.warnings.join("; ");
             return Err(Status::unavailable(format!(
                 "no reachable node has the metric: {warnings}"

@@ -143,7 +143,12 @@ pub(super) fn evaluate(
     }
 
     let Evaluator { warnings, infos, .. } = evaluator;
-    Ok(Output { value, warnings: Vec::from_iter(warnings), infos: Vec::from_iter(infos) })
+    Ok(Output {
+        value,
+        warnings: Vec::from_iter(warnings),
+        infos: Vec::from_iter(infos),
+        is_partial: false,
+    })
 }
 
 fn to_matrix(columns: Vec<Column>, grid: Grid) -> Value {

@@ -119,6 +119,8 @@ pub(crate) struct Output {
     pub(crate) value: Value,
     pub(crate) warnings: Vec<String>,
     pub(crate) infos: Vec<String>,
+    /// Whether some of the data could not be read. The caller that has read the data sets this.
+    pub(crate) is_partial: bool,
 }
 
 /// A parsed query.
