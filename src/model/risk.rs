@@ -77,6 +77,7 @@ impl fmt::Display for Risk {
 
 /// One place where a risk was seen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Observation {
     pub risk: Risk,
     /// The host or object to name in the summary, if any.
@@ -86,11 +87,30 @@ pub(crate) struct Observation {
     /// The next command for this place, if it is more specific than that of the risk.
     #[serde(skip)]
     pub command: Option<String>,
+    /// The volume that has [`Risk::LongBackupPause`]. A host of release 0.4.0 does not send it.
+    pub volume_handle: Option<String>,
+    /// The data that has [`Risk::DataOutsidePvc`]. A host of release 0.4.0 does not send it.
+    pub stray_data: Option<StrayData>,
+}
+
+/// A directory in a container whose data is deleted with the container or its pod.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StrayData {
+    pub container_id: String,
+    pub directory: String,
 }
 
 impl Risk {
     pub(crate) fn seen(self, detail: impl Into<String>) -> Observation {
-        Observation { risk: self, place: String::new(), detail: detail.into(), command: None }
+        Observation {
+            risk: self,
+            place: String::new(),
+            detail: detail.into(),
+            command: None,
+            volume_handle: None,
+            stray_data: None,
+        }
     }
 }
 

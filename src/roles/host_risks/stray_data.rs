@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::model::risk::{Observation, Risk};
+use crate::model::risk::{Observation, Risk, StrayData};
 use crate::stdx::os::mounts::{self, Mount};
 
 /// These limits keep one container from using up the time for all. A database opens its files early.
@@ -22,8 +22,7 @@ const EXTENSIONS: [&str; 4] = ["db", "sqlite", "sqlite3", "aof"];
 /// The directories in which database files are meant to be temporary.
 const THROWAWAY_DIRECTORIES: [&str; 5] = ["tmp", "run", "cache", ".cache", "nssdb"];
 
-/// Returns the directories whose data would be lost. Each detail is a container's ID, a space and a
-/// directory. The diagnosis finds the pod.
+/// Returns the directories whose data would be lost. The diagnosis finds their pods.
 pub(super) fn examine() -> Vec<Observation> {
     let mut containers = BTreeMap::<String, Vec<PathBuf>>::new();
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -41,7 +40,11 @@ pub(super) fn examine() -> Vec<Observation> {
         let mut directories = Vec::from_iter(stray_directories(&processes));
         directories.dedup_by(|inner, outer| inner.starts_with(outer));
         for directory in directories {
-            seen.push(Risk::DataOutsidePvc.seen(format!("{id} {}", directory.display())));
+            let directory = directory.display().to_string();
+            // A master of release 0.4.0 reads only the detail, and needs it in this form.
+            let observation = Risk::DataOutsidePvc.seen(format!("{id} {directory}"));
+            let stray_data = Some(StrayData { container_id: id.clone(), directory });
+            seen.push(Observation { stray_data, ..observation });
         }
     }
     seen

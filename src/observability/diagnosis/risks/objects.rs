@@ -134,10 +134,9 @@ fn applies(observation: &Observation, inventory: &Inventory, claims: &[LocalPvc]
         Risk::NoVolumeBackups | Risk::LocalVolumeBackups => {
             claims.iter().any(LocalPvc::is_valuable)
         }
-        Risk::LongBackupPause => {
-            let handle = observation.detail.split(' ').next().unwrap_or_default();
-            claims.iter().any(|it| it.volume.handle == handle && it.is_valuable())
-        }
+        Risk::LongBackupPause => observation.volume_handle.as_ref().is_none_or(|handle| {
+            claims.iter().any(|local| local.volume.handle == *handle && local.is_valuable())
+        }),
         Risk::VolumesCanFillDisk => {
             claims.iter().any(|it| it.volume.node == observation.place && !it.volume.enforce_size)
         }

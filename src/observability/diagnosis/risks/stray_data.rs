@@ -12,15 +12,13 @@ use crate::stdx::encoding::text::shell_word;
 const SHORT_ID_LENGTH: usize = 12;
 
 /// Replaces the hosts' observations by ones that name a pod and the command that rescues its data. Containers
-/// of no pod are left out, and so are pods that accept the risk.
+/// of no pod are left out, and so are pods that accept the risk. An observation that names no container
+/// stays as it is.
 pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
-    let of_hosts: Vec<_> =
-        seen.extract_if(.., |observation| observation.risk == Risk::DataOutsidePvc).collect();
-    let mut directories = HashMap::<&str, Vec<&str>>::new();
-    for (id, directory) in
-        of_hosts.iter().filter_map(|observation| observation.detail.split_once(' '))
-    {
-        directories.entry(id).or_default().push(directory);
+    let of_hosts = seen.extract_if(.., |observation| observation.stray_data.is_some());
+    let mut directories = HashMap::<String, Vec<String>>::new();
+    for stray in of_hosts.filter_map(|observation| observation.stray_data) {
+        directories.entry(stray.container_id).or_default().push(stray.directory);
     }
     if directories.is_empty() {
         return;
@@ -57,7 +55,7 @@ pub(super) fn attribute(inventory: &Inventory, seen: &mut Vec<Observation>) {
 
 /// Returns the shell command that saves a container's directories as tar archives. It pauses the container,
 /// so that the archives show one point in time, and it needs no program in the image.
-fn rescue_command(id: &str, directories: &[&str], pod: &str) -> String {
+fn rescue_command(id: &str, directories: &[String], pod: &str) -> String {
     let container = shell_word(id);
     let unpause = shell_word(&format!("sudo docker unpause {container}"));
     let mut command = format!("(umask 077 && sudo docker pause {container} && trap {unpause} EXIT");

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::*;
 use crate::model::alerting::RECEIVER_LABEL;
-use crate::model::risk::Risk;
+use crate::model::risk::{Risk, StrayData};
 
 /// Returns the report on `objects` and on `count` nodes that each report `risks`.
 fn assess(count: usize, risks: &[&str], objects: &[Value], kinds: &[Kind]) -> Report {
@@ -88,6 +88,13 @@ fn volumes_are_at_risk_only_if_they_hold_valuable_data() {
     let mut pair = [object("PersistentVolumeClaim", json!({"spec": {"volumeName": "pv"}})), volume];
     assert_eq!(reasons(2, &risks, &[]), "");
     assert_eq!(reasons(2, &risks, &pair), "NoVolumeBackups VolumesCanFillDisk NoStandbyCopy");
+
+    let inventory = Inventory::of(Default::default(), KINDS, &pair);
+    for (handle, applies) in [("pv", true), ("other", false)] {
+        let pause = json!({"risk": "LongBackupPause", "detail": "", "volumeHandle": handle});
+        let seen = objects::assess(&inventory, vec![serde_json::from_value(pause).unwrap()]);
+        assert_eq!(seen.iter().any(|seen| seen.risk == Risk::LongBackupPause), applies);
+    }
 
     pair[0]["metadata"]["annotations"] = json!({"backup.clusterd.io/schedule": "off"});
     assert_eq!(reasons(2, &risks, &pair), "VolumesCanFillDisk");
@@ -251,11 +258,14 @@ fn a_backup_is_a_risk_until_it_has_been_restored_lately() {
 fn data_outside_a_pvc_comes_with_its_pod_and_a_quoted_command() {
     let containers = json!([{"name": "db", "containerID": "docker://abc"}]);
     let mut pod = object("Pod", json!({"status": {"containerStatuses": containers}}));
+    let stray = |id: &str, directory: &str| Observation {
+        stray_data: Some(StrayData { container_id: id.into(), directory: directory.into() }),
+        ..Risk::DataOutsidePvc.seen("")
+    };
     let commands = |pod: &Value| {
         let inventory = Inventory::of(Default::default(), KINDS, std::slice::from_ref(pod));
-        let mut seen = ["abc /my; data", "abc /other data", "def /not-a-pod"]
-            .map(|text| Risk::DataOutsidePvc.seen(text))
-            .to_vec();
+        let mut seen =
+            vec![stray("abc", "/my; data"), stray("abc", "/other data"), stray("def", "/no-pod")];
         stray_data::attribute(&inventory, &mut seen);
         Vec::from_iter(seen.into_iter().map(|observation| observation.command.unwrap()))
     };
@@ -268,6 +278,12 @@ fn data_outside_a_pvc_comes_with_its_pod_and_a_quoted_command() {
     pod["metadata"]["annotations"] =
         json!({"accepted-risks.clusterd.io/DataOutsidePvc": "a cache"});
     assert!(commands(&pod).is_empty());
+}
+
+#[test]
+fn a_risk_is_reported_if_its_host_does_not_say_which_data_has_it() {
+    assert_eq!(reasons(1, &["DataOutsidePvc"], &[]), "DataOutsidePvc");
+    assert_eq!(reasons(1, &["LongBackupPause"], &[]), "LongBackupPause");
 }
 
 #[test]

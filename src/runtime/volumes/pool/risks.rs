@@ -42,8 +42,12 @@ pub(crate) fn examine(data_dir: &Path) -> Vec<Observation> {
 
         let bytes = changing_bytes(&volume.path(), share);
         if bytes >= CHANGING_BYTES_MAX {
+            // A master of release 0.4.0 takes the handle from the start of the detail.
             let detail = format!("{handle} has {} GiB in files that change", bytes >> 30);
-            seen.push(Risk::LongBackupPause.seen(detail));
+            seen.push(Observation {
+                volume_handle: Some(handle),
+                ..Risk::LongBackupPause.seen(detail)
+            });
         }
     }
     seen
