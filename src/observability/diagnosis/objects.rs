@@ -151,14 +151,7 @@ fn failed_check(node: &Item, check: Check) -> Option<Finding> {
         Check::Disk => "has a data disk that hangs",
         Check::Log => "cannot write its log",
     };
-    // The message has the form "what fails: what to do", and names the blocked port.
-    let summary = match (check, condition.message.split_once(": ")) {
-        (_, Some((fault, _))) if condition.reason == "TrafficDiverted" => {
-            format!("On node {}, {fault}.", node.metadata.name)
-        }
-        (Check::PodNetwork, Some((fault, _))) => format!("The pod network fails: {fault}."),
-        _ => format!("Node {} {problem}.", node.metadata.name),
-    };
+    let summary = format!("Node {} {problem}.", node.metadata.name);
     let finding = shown_by(Finding::broken(check.condition(), summary), condition);
     Some(finding.advice("Correct what the message names, and run clusterd check on that host."))
 }

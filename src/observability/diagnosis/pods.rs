@@ -208,7 +208,8 @@ fn setup_failure(inventory: &Inventory, pod: &Item) -> Option<Finding> {
         return Some(finding);
     }
 
-    let finding = if message.to_lowercase().contains("volume") {
+    let volume_warning = inventory.current_warning(pod, &["FailedMount", "FailedAttachVolume"]);
+    let finding = if volume_warning == Some(message) {
         Finding::broken("MountFailed", "A volume of the pod cannot be mounted.")
     } else {
         Finding::broken("PodSetupFailed", "The node cannot prepare the pod.")

@@ -239,6 +239,37 @@ fn a_failed_mount_counts_until_the_pod_has_an_address() {
 }
 
 #[test]
+fn the_reason_of_an_event_tells_a_failed_mount_from_other_failures() {
+    for (reason, message, expected) in [
+        ("FailedMount", "/srv/shop is being restored", "MountFailed"),
+        ("FailedCreatePodSandBox", "no address is left for volume-test", "PodSetupFailed"),
+    ] {
+        let mut pod = pod(json!({"state": {"waiting": {"reason": "ContainerCreating"}}}));
+        pod["status"]["phase"] = "Pending".into();
+        let mut event = probe_warning(message, 5);
+        event["reason"] = reason.into();
+
+        assert_eq!(reasons(&[pod, event]), expected);
+    }
+}
+
+#[test]
+fn a_failed_health_check_has_its_whole_message_as_evidence() {
+    let mut blocked = condition("PodNetworkUnavailable", "True");
+    blocked["message"] = "8472/udp does not arrive: open that port".into();
+    let status = json!({"conditions": [condition("Ready", "True"), blocked]});
+    let node = object("Node", "a", json!({"apiVersion": "v1", "status": status}));
+    let inventory = Inventory::of(ago(0), &[Kind::NODE], &[node]);
+
+    let findings = objects::examine(&inventory, &inventory.all(Kind::NODE)[0]);
+    assert_eq!(findings[0].summary, "Node a cannot reach the pods of other nodes.");
+    assert_eq!(
+        findings[0].evidence,
+        ["PodNetworkUnavailable=True: 8472/udp does not arrive: open that port"]
+    );
+}
+
+#[test]
 fn an_event_of_another_namespace_is_no_evidence() {
     let mut event = probe_warning("Liveness", 30);
     event["metadata"]["namespace"] = "other".into();
