@@ -159,10 +159,14 @@ impl Error {
     }
 
     /// Whether a job has failed because the repository lacks or has changed data.
+    ///
+    /// This has to read the message. A job's last frame has only text, and release 0.4.0 refuses any other
+    /// kind of frame. If the leader missed the damage, later backups would go on relying on the lost data.
     pub(super) fn shows_damage(&self) -> bool {
         matches!(self, Self::Job { message, .. } if message.contains(DAMAGE_FOUND))
     }
 
+    /// Whether a job could not reach the repository. Like damage, this arrives only as text.
     pub(super) fn shows_outage(&self) -> bool {
         matches!(self, Self::Job { message, .. } if message.contains(UNREACHABLE))
     }
@@ -173,6 +177,25 @@ impl Error {
             Self::Api(status) => matches!(status.code, 409 | 429 | 500..) || status.is_conflict(),
             Self::Disconnected { .. } | Self::CatalogIncomplete | Self::Held(_) => true,
             _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The texts are spelled out, because hosts of another release send them too.
+    #[test]
+    fn damage_and_outages_are_recognized_in_the_errors_of_jobs() {
+        for (message, is_damage, is_outage) in [
+            ("the backup repository is damaged; run `restic check`", true, false),
+            ("cannot reach the backup repository; check its address", false, true),
+            ("the disk is full", false, false),
+        ] {
+            let error = Error::Job { peer: "node a".to_owned(), message: message.to_owned() };
+            assert_eq!(error.shows_damage(), is_damage, "{message}");
+            assert_eq!(error.shows_outage(), is_outage, "{message}");
         }
     }
 }
