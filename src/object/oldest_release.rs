@@ -9,7 +9,8 @@
 //! | a join, on the joining host | the master's `/version` | `membership::agent::join` |
 //! | a tunnel | whether the node serves its clock | `membership::tunnel::master` |
 //! | a Raft connection | the newest cluster version that the peer supports | `membership::peers` |
-//! | `clusterd upgrade` | the `--version` of both executables | `cluster::upgrades` |
+//! | `clusterd upgrade`, before it starts | the master's `/version`, and the Nodes | `commands::upgrade` |
+//! | `clusterd upgrade`, on each host | the `--version` of both executables | `cluster::upgrades` |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,7 +85,7 @@ pub(crate) fn check_master(response: &[u8]) -> Result<(), TooOld> {
 }
 
 /// Checks a text such as "v1.36.2+clusterd.0.3.0.1a2b3c4".
-fn check_git_version(git_version: &str) -> Result<(), TooOld> {
+pub(crate) fn check_git_version(git_version: &str) -> Result<(), TooOld> {
     match git_version.split_once("+clusterd") {
         // Release 0.1.0 does not name itself.
         Some((_, "")) => Err(TooOld { release: None }),

@@ -58,7 +58,7 @@ pub(crate) mod host;
 pub(crate) mod installer;
 pub(crate) mod installing_host;
 mod plan;
-mod preflight;
+pub(crate) mod preflight;
 pub(crate) mod protocol;
 pub(crate) mod release;
 pub(crate) mod remote;

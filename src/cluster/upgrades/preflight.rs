@@ -63,7 +63,7 @@ impl Obstacles {
     }
 }
 
-pub(super) fn list_names(names: &[String]) -> String {
+pub(crate) fn list_names(names: &[String]) -> String {
     match names.split_at_checked(NAMED_HOSTS_MAX) {
         Some((named, others)) if !others.is_empty() => {
             format!("{} and {} more", named.join(", "), others.len())

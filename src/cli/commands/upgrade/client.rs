@@ -10,16 +10,16 @@ use http_body_util::Full;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::old_nodes;
 use crate::cli::ctl::GlobalFlags;
 use crate::client::http::Http;
 use crate::cluster::upgrades::endpoint::{self, Command, PATH};
 use crate::cluster::upgrades::protocol::{CHUNK_BYTES, ChunkHeader, Received};
 use crate::cluster::upgrades::release::Archive;
 use crate::cluster::upgrades::state::Upgrade;
-use crate::object::Status;
-use crate::object::oldest_release;
+use crate::object::{Status, Value, oldest_release};
 
-/// How long a command is repeated while a host is unavailable, as it is during a restart.
+/// How long a request is repeated while a host is unavailable, as it is during a restart.
 const PATIENCE: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A little more than the API server's own timeout.
@@ -32,34 +32,25 @@ impl UpgradeClient {
         Ok(Self(flags.client(concat!("clusterd-upgrade/", env!("CARGO_PKG_VERSION")))?))
     }
 
-    /// Fails if the master is too old for an upgrade of one host at a time.
-    pub(super) async fn check_release(&self) -> anyhow::Result<()> {
-        let request = Request::get("/version").body(Full::default())?;
+    /// Fails if the master or a node is too old for an upgrade of one host at a time.
+    pub(super) async fn check_releases(&self, skip_unavailable: bool) -> anyhow::Result<()> {
+        let version = self.call_with_retries(Method::GET, "/version", Bytes::new()).await?;
+        oldest_release::check_master(&version)?;
 
-        // A master that is restarting is left to `send`, which waits for it. Each host checks again.
-        if let Ok(Ok(version)) = tokio::time::timeout(PATIENCE, self.0.call(request)).await {
-            oldest_release::check_master(&version)?;
-        }
-        Ok(())
+        let nodes = self.call_with_retries(Method::GET, "/api/v1/nodes", Bytes::new()).await?;
+        let nodes: Value = serde_json::from_slice(&nodes)?;
+        let nodes = nodes["items"].as_array().into_iter().flatten();
+        Ok(old_nodes::check(nodes, skip_unavailable)?)
     }
 
     pub(super) async fn latest(&self) -> anyhow::Result<Option<Upgrade>> {
-        Ok(serde_json::from_slice(&self.call(Method::GET, Bytes::new()).await?)?)
+        Ok(serde_json::from_slice(&self.call(Method::GET, PATH, Bytes::new()).await?)?)
     }
 
     /// Sends a command. All of them may be repeated.
     pub(super) async fn send<T: DeserializeOwned>(&self, command: &Command) -> anyhow::Result<T> {
         let body = Bytes::from(serde_json::to_vec(command)?);
-        let deadline = Instant::now() + PATIENCE;
-
-        loop {
-            match self.call(Method::POST, body.clone()).await {
-                Ok(response) => return Ok(serde_json::from_slice(&response)?),
-                Err(status) if is_worth_repeating(&status) && Instant::now() < deadline => {}
-                Err(status) => anyhow::bail!(status.message),
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        Ok(serde_json::from_slice(&self.call_with_retries(Method::POST, PATH, body).await?)?)
     }
 
     /// Sends the part of an archive that some master does not have.
@@ -83,8 +74,26 @@ impl UpgradeClient {
         Ok(())
     }
 
-    async fn call(&self, method: Method, body: Bytes) -> Result<Bytes, Status> {
-        let request = Request::builder().method(method).uri(PATH);
+    async fn call_with_retries(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> anyhow::Result<Bytes> {
+        let deadline = Instant::now() + PATIENCE;
+
+        loop {
+            match self.call(method.clone(), path, body.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(status) if is_worth_repeating(&status) && Instant::now() < deadline => {}
+                Err(status) => anyhow::bail!(status.message),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Status> {
+        let request = Request::builder().method(method).uri(path);
         let request = request.header(header::CONTENT_TYPE, "application/json");
         let request = request.body(Full::new(body)).map_err(Status::internal)?;
 

@@ -5,6 +5,7 @@
 mod check;
 mod client;
 pub(crate) mod closings;
+mod old_nodes;
 mod source;
 mod status;
 
@@ -135,7 +136,7 @@ pub(crate) async fn run(mut command: UpgradeCommand) -> anyhow::Result<i32> {
 }
 
 async fn start(client: &UpgradeClient, command: &UpgradeCommand) -> anyhow::Result<Upgrade> {
-    client.check_release().await?;
+    client.check_releases(command.policy.skip_unavailable).await?;
 
     let trust = match &command.public_key {
         _ if command.unsigned => Trust::Unsigned,
