@@ -14,7 +14,7 @@ use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::certificates::member;
 use crate::certificates::{self, ClientTlsOptions, Leaf};
-use crate::object::oldest_release;
+use crate::object::oldest_release::{self, TooOld};
 use crate::stdx::encoding::format;
 use crate::stdx::net::connector;
 use crate::stdx::net::ip::join_host_port;
@@ -42,6 +42,17 @@ pub(super) struct Hello {
     supports: Option<u32>,
     #[serde(flatten)]
     pub(super) record: MemberRecord,
+}
+
+impl Hello {
+    fn supported_version(&self) -> u32 {
+        self.supports.unwrap_or(format::INITIAL)
+    }
+
+    /// Fails if the sender's release is too old to run beside this one.
+    pub(super) fn check_release(&self) -> Result<(), TooOld> {
+        oldest_release::check_supported_version(self.supported_version())
+    }
 }
 
 /// The response to a [`Hello`].
@@ -87,11 +98,10 @@ impl Peers {
 
     /// Rejects a peer whose release is too old to run beside this one, or to read the cluster's data.
     fn check_version(&self, peer: &Hello) -> anyhow::Result<()> {
-        let supports = peer.supports.unwrap_or(format::INITIAL);
-        oldest_release::check_supported_version(supports)?;
+        peer.check_release()?;
 
         if let Some((store, _)) = self.started.get() {
-            store.check_member_version(supports)?;
+            store.check_member_version(peer.supported_version())?;
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use crate::certificates::member;
 use crate::client::User;
 use crate::cluster::membership::addresses;
 use crate::interfaces::node::Connection;
+use crate::object::oldest_release::TooOld;
 use crate::stdx::tasks::retry::Retry;
 use crate::store::Store;
 
@@ -26,6 +27,8 @@ enum HandshakeError {
     Removed,
     #[error(transparent)]
     ClusterMismatch(#[from] ClusterMismatch),
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
     #[error("{0}")]
     Rejected(String),
 }
@@ -36,6 +39,7 @@ impl HandshakeError {
             Self::Io(error) => tracing::debug!(%from, master, %error, "peer handshake failed"),
             // A removed master learns of its removal from this rejected handshake.
             Self::Removed => tracing::info!(%from, master, "rejected a removed master"),
+            Self::TooOld(refusal) => refusal.warn(master),
             error => tracing::warn!(%from, master, %error, "rejected peer connection"),
         }
     }
@@ -86,7 +90,12 @@ impl Protocol for Peers {
                 HelloResponse::ClusterMismatch { cluster: own, .. } => {
                     Err(ClusterMismatch { theirs: hello?.cluster, own }.into())
                 }
-                HelloResponse::Rejected(reason) => Err(HandshakeError::Rejected(reason)),
+                HelloResponse::Rejected(reason) => {
+                    if let Ok(hello) = &hello {
+                        hello.check_release()?;
+                    }
+                    Err(HandshakeError::Rejected(reason))
+                }
             }
         };
         let record = match handshake.await {

@@ -5,7 +5,8 @@ use crate::api::authn::x509::Certificates;
 use crate::api::masters::records;
 use crate::api::server::Protocol;
 use crate::certificates;
-use crate::certificates::Shared;
+use crate::certificates::{Shared, member};
+use crate::client::User;
 use crate::stdx::clock::SystemClock;
 use crate::store::{Config, Error, KeyRange, Keyspace, Op, Txn};
 use std::path::Path;
@@ -239,4 +240,39 @@ async fn a_peer_before_the_previous_release_is_refused_with_the_upgrade_step() {
         assert!(response["refused"].to_string().contains("replace the executable"), "{response}");
     }
     assert_eq!(respond(Some(3))["greeting"]["name"], "m1");
+}
+
+#[tokio::test]
+async fn a_peer_that_is_too_old_causes_one_warning_for_many_attempts() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let first = Master::start(dirs[0].path(), 1, None).await;
+    let own = LocalMember {
+        id: 1,
+        cluster: "c".to_owned(),
+        former_clusters: BTreeSet::new(),
+        record: first.record.clone(),
+    };
+    let peers = Peers::new(own, Arc::new(AddressBook::open(dirs[1].path()).unwrap()), &first.tasks);
+    assert!(peers.started.set((first.store.clone(), first.pki.clone())).is_ok());
+
+    let log_path = dirs[1].path().join("log");
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_writer(std::fs::File::create(&log_path).unwrap());
+    // With a single tracing dispatcher, a thread without one can disable call sites globally.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let _default = tracing::subscriber::set_default(subscriber.finish());
+
+    let groups = vec![member::GROUP.to_owned()];
+    let user = User { name: member::user(2), groups, ..User::default() };
+    let hello = br#"{"cluster": "c", "supports": 2, "name": "old-master", "url": "u"}"#;
+    for _ in 0..3 {
+        let (mut old_master, stream) = tokio::io::duplex(4096);
+        wire::write(&mut old_master, hello).await.unwrap();
+        peers.serve(user.clone(), Box::new(stream), "127.0.0.1:1".parse().unwrap()).await;
+    }
+
+    let log = std::fs::read_to_string(log_path).unwrap();
+    assert_eq!(log.matches("is too old").count(), 1, "{log}");
+    first.tasks.shutdown().await;
 }
