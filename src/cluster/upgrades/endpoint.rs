@@ -322,3 +322,41 @@ fn check_earlier_builds(upgrade: &Upgrade, cluster_version: u32) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::upgrades::plan::tests::plan;
+    use crate::cluster::upgrades::protocol::{Build, Description};
+    use crate::cluster::upgrades::release::Checksum;
+    use crate::cluster::upgrades::state::Host;
+
+    /// Returns an upgrade that has replaced this release on one of two hosts.
+    fn upgrade_from(version: &str, supports: u32) -> Upgrade {
+        let mut description = Description::of_this_executable();
+        description.version = version.to_owned();
+        description.supports = supports;
+        let old = Build { sha256: Checksum::of("old".as_bytes()).unwrap(), description };
+
+        let snapshot = SavedSnapshot { master: "m1".to_owned(), path: "/before".to_owned() };
+        let hosts = vec![Host::default(), Host { old: Some(old), ..Host::default() }];
+        Upgrade { plan: Plan { snapshot, ..plan() }, hosts }
+    }
+
+    #[test]
+    fn a_rollback_goes_no_further_than_the_previous_release() {
+        check_earlier_builds(&upgrade_from("0.4.0 (cdd1339)", 3), 3).unwrap();
+
+        // That release could read the cluster's data, so only its age stands in the way.
+        let refusal = check_earlier_builds(&upgrade_from("0.3.0 (f53a07a)", 2), 2).unwrap_err();
+        assert_eq!(refusal.code, 409);
+        assert!(refusal.message.contains("0.3.0 (f53a07a) is older than 0.4.0"), "{refusal:?}");
+        assert!(refusal.message.contains("restore the snapshot /before on m1"), "{refusal:?}");
+    }
+
+    #[test]
+    fn a_rollback_needs_support_for_the_cluster_version() {
+        let refusal = check_earlier_builds(&upgrade_from("0.4.0 (cdd1339)", 3), 4).unwrap_err();
+        assert!(refusal.message.contains("does not support the cluster version 4"), "{refusal:?}");
+    }
+}

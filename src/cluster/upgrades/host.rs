@@ -348,3 +348,46 @@ fn describe(path: &Path) -> Result<Description, HostError> {
     let not_clusterd = |_| HostError::DoesNotRun("its output is not clusterd's".to_owned());
     from_slice(&output.stdout).map_err(not_clusterd)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    /// Answers `clusterd upgrade describe` as that release does.
+    const RELEASE_0_3_0: &str = r#"#!/bin/sh
+echo '{"version": "0.3.0 (f53a07a)", "supports": 2}'
+"#;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_release_before_the_previous_one_is_refused_and_does_not_stay_staged() {
+        let dir = tempfile::tempdir().unwrap();
+        let executable = Executable { path: dir.path().join("clusterd") };
+        fs::write(executable.previous(), RELEASE_0_3_0).unwrap();
+        fs::set_permissions(executable.previous(), fs::Permissions::from_mode(0o755)).unwrap();
+
+        let config = HostConfig {
+            executable: executable.clone(),
+            data_dir: dir.path().to_owned(),
+            member: None,
+            trusted_keys: Vec::new(),
+        };
+        let service = HostService::new(config, &Tasks::new());
+        let source = Source::Previous(checksum_of(&executable.previous()).unwrap());
+        let body = Bytes::from(encode(StageRequest { source, cluster_version: 2 }).unwrap());
+
+        // The host is busy for a moment if another test has forked while the script was being written.
+        let refusal = loop {
+            let refusal = service.handle(protocol::STAGE, body.clone()).await.err().unwrap();
+            if refusal.code == protocol::REFUSED {
+                break refusal;
+            }
+            assert_eq!(refusal.message, HostError::Busy.to_string());
+        };
+
+        assert!(refusal.message.contains("0.3.0 (f53a07a) is older than 0.4.0"), "{refusal:?}");
+        assert!(refusal.message.contains("restore a cluster snapshot"), "{refusal:?}");
+        assert!(!executable.staged().exists());
+    }
+}

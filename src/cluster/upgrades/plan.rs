@@ -132,14 +132,14 @@ pub(super) fn hosts_for_rollback(hosts: &[Host]) -> Vec<Host> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::cluster::upgrades::protocol::{Build, Description, Failure};
     use crate::cluster::upgrades::release::tests::signed_release;
     use crate::cluster::upgrades::release::{Checksum, Trust};
     use crate::cluster::upgrades::state::{FORMAT, Phase, Policy, SavedSnapshot};
 
-    fn plan() -> Plan {
+    pub(crate) fn plan() -> Plan {
         Plan {
             format: FORMAT,
             id: "p".to_owned(),
