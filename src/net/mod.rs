@@ -163,6 +163,7 @@ impl Network {
         let KernelState { pods, proxy, route_sources } =
             spawn_blocking(move || set_up_kernel_networking(&kernel_config, subnet_rx)).await??;
 
+        // Before `start_routes`, so that the VXLAN port is filtered before its link is created.
         let gate = Gate::start(&config, informers, tasks).await?;
         docker_settings::start_reports(&config, informers, tasks);
         let repairs = Repairs::start(&config, tasks, clock.clone());

@@ -6,7 +6,7 @@
 //! - The policies of stacks can tell whether a pod has connected through a published port.
 //! - Only nodes can send to the VXLAN port.
 //!
-//! The tables outlive the process. Only the last rule needs the API.
+//! The tables outlive the process. Only the last rule uses the API, and it holds without the API too.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,10 +32,12 @@ use crate::net::config::NetworkConfig;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::Transaction;
 use crate::net::nft::ruleset::{self, Chains, TableId};
+use crate::net::options::PodNetworkBackend;
 use crate::net::own_addresses::docker_bridges;
 use crate::net::podnet::changes::InterfaceChanges;
 use crate::net::podnet::docker_user::{ForwardRules, list_legacy_rules};
 use crate::net::podnet::links::{Links, NODE_LINK, ROUTE_PROTOCOL};
+use crate::net::podnet::tunnel::TUNNEL_LINK;
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers};
 use crate::stdx::net::ip::{Family, HasFamily, IpCidr, from_octets};
@@ -259,17 +261,18 @@ impl Gate {
             uses_ipvs: self.config.ipvs.is_some(),
             pods: stack.map(|stack| stack.cluster),
             service_ranges,
-            nodes: self.node_addresses(socket, family)?,
+            nodes: self.node_addresses(socket, links, family)?,
             uplink: uplink.map(|uplink| uplink.interface.name),
             docker_bridges: docker_bridges(&all_links),
             mirrors: Vec::new(),
         })
     }
 
-    /// Returns the addresses of all nodes. Until the API has listed them, those in the kernel stay.
+    /// Returns the addresses of all nodes. Until the API has listed them, the kernel is the source.
     fn node_addresses(
         &self,
         socket: &mut Socket,
+        links: &mut Links,
         family: Family,
     ) -> Result<Option<BTreeSet<IpAddr>>> {
         if self.knows_nodes.load(Ordering::Relaxed) {
@@ -278,14 +281,42 @@ impl Gate {
             return Ok(Some(addresses.filter(|address| address.family() == family).collect()));
         }
 
-        let id = TableId::of(family, TABLE);
-        if !id.exists(socket)? || !id.set_names(socket)?.iter().any(|name| name == NODES) {
-            // An empty set would cut the node off from the others, so it has no rule about nodes yet.
-            return Ok(None);
+        let mut remotes = Vec::new();
+        if let Some(tunnel) = links.link(TUNNEL_LINK)? {
+            remotes.extend(links.vxlan_remotes(tunnel.index)?.into_values());
         }
-        let elements = id.elements(socket, NODES)?;
-        Ok(Some(elements.iter().filter_map(|element| from_octets(&element.key)).collect()))
+        remotes.retain(|address| address.family() == family);
+
+        Ok(last_known_nodes(self.config.pod_network, nodes_in_table(socket, family)?, remotes))
     }
+}
+
+/// Returns the set of nodes in the kernel's table, or `None` if there is no such set.
+fn nodes_in_table(socket: &mut Socket, family: Family) -> Result<Option<BTreeSet<IpAddr>>> {
+    let id = TableId::of(family, TABLE);
+    if !id.exists(socket)? || !id.set_names(socket)?.iter().any(|name| name == NODES) {
+        return Ok(None);
+    }
+
+    let elements = id.elements(socket, NODES)?;
+    Ok(Some(elements.iter().filter_map(|element| from_octets(&element.key)).collect()))
+}
+
+/// Returns the nodes to admit until the API has listed them. The VXLAN link sends to `remotes`.
+fn last_known_nodes(
+    backend: PodNetworkBackend,
+    in_table: Option<BTreeSet<IpAddr>>,
+    remotes: Vec<IpAddr>,
+) -> Option<BTreeSet<IpAddr>> {
+    // The other backends have no remotes, and an empty set could cut the node off from the other nodes.
+    if backend != PodNetworkBackend::Vxlan {
+        return in_table;
+    }
+
+    // The VXLAN port must be filtered even without a table. After a flush of the ruleset, the link and the
+    // pods still exist, and the remotes keep their traffic going while the masters are away. After a reboot,
+    // the set is empty, and so the port is closed before `peers` creates the link.
+    Some(in_table.into_iter().flatten().chain(remotes).collect())
 }
 
 /// Returns the addresses that a node's kernel may choose as the source of a packet.
@@ -340,4 +371,27 @@ pub(in crate::net) fn remove() -> Result<()> {
         transaction.in_family(table.family).add_table().delete_table();
     }
     transaction.commit(&mut socket, "delete table `clusterd-firewall`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_the_api_the_vxlan_port_admits_only_the_nodes_that_the_kernel_knows() {
+        let listed = IpAddr::from([192, 0, 2, 1]);
+        let remote = IpAddr::from([192, 0, 2, 2]);
+        let admitted = |in_table, remotes| {
+            last_known_nodes(PodNetworkBackend::Vxlan, in_table, remotes).map(Vec::from_iter)
+        };
+
+        assert_eq!(admitted(None, vec![]), Some(vec![]), "after a reboot");
+        assert_eq!(admitted(None, vec![remote]), Some(vec![remote]), "after a flush");
+        assert_eq!(admitted(Some([listed].into()), vec![remote]), Some(vec![listed, remote]));
+    }
+
+    #[test]
+    fn without_the_api_and_a_table_direct_routes_have_no_rule_about_nodes() {
+        assert_eq!(last_known_nodes(PodNetworkBackend::HostGw, None, Vec::new()), None);
+    }
 }

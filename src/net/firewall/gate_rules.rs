@@ -40,7 +40,7 @@ pub(super) struct GateRules {
     /// The cluster CIDR. It is `None` if only the tunnel between the nodes uses this family.
     pub(super) pods: Option<IpCidr>,
     pub(super) service_ranges: BTreeSet<IpCidr>,
-    /// `None` until the nodes are known.
+    /// `None` until the nodes are known, but never with VXLAN.
     pub(super) nodes: Option<BTreeSet<IpAddr>>,
     /// The name of the interface that has the node's address.
     pub(super) uplink: Option<String>,
