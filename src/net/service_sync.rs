@@ -229,9 +229,7 @@ impl ServiceSync {
     /// that it does not delete valid rules left by the previous process.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
-            () = async {
-                tokio::join!(self.services.synced(), self.slices.synced(), self.nodes.synced());
-            } => {}
+            listed = self.keep_static_rules_until_listed() => listed?,
             () = stop.cancelled() => return Ok(()),
         }
 
@@ -253,6 +251,24 @@ impl ServiceSync {
                 _ = findings.changed() => {}
                 () = stop.cancelled() => return Ok(()),
             }
+        }
+    }
+
+    /// Waits for the first lists of the API. The static rules guard the node's ports, so a flush of the
+    /// ruleset must not leave them out for as long as the masters are away.
+    async fn keep_static_rules_until_listed(&self) -> anyhow::Result<()> {
+        loop {
+            tokio::select! {
+                biased;
+                () = async {
+                    tokio::join!(self.services.synced(), self.slices.synced(), self.nodes.synced());
+                } => return Ok(()),
+                () = self.dirty.wake.notified() => {}
+            }
+
+            let proxy = self.proxy.clone();
+            let restored = spawn_blocking(move || proxy.lock().ensure_static_rules()).await?;
+            restored.context("failed to restore the static rules of Services")?;
         }
     }
 

@@ -31,7 +31,7 @@ pub struct Resolvers {
 pub(super) struct FamilyProxy {
     node: NodeInfo,
     table: Table,
-    kernel: KernelTable,
+    pub(super) kernel: KernelTable,
     /// Set in IPVS mode.
     pub(super) ipvs: Option<IpvsSync>,
     /// Whether a previous process in IPVS mode may have left virtual services that must be removed.

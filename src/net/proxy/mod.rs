@@ -115,6 +115,11 @@ impl Proxy {
         self.socket.port()
     }
 
+    /// Restores the static rules after an external change, for a caller that has no Services to sync yet.
+    pub(crate) fn ensure_static_rules(&mut self) -> Result<()> {
+        self.families.iter_mut().try_for_each(|proxy| proxy.kernel.ensure_layout(&mut self.socket))
+    }
+
     /// Makes the next sync a full resync. Call this when a table may have been modified externally.
     pub fn request_resync(&mut self) {
         self.families.iter_mut().for_each(FamilyProxy::request_resync);

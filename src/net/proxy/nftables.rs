@@ -42,16 +42,21 @@ impl KernelTable {
     /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
     pub(super) fn open(socket: &mut Socket, layout: Layout) -> Result<Self> {
         let mut kernel = Self { layout, picks: BTreeSet::new() };
+        kernel.ensure_layout(socket)?;
+        Ok(kernel)
+    }
 
-        if !kernel.has_expected_layout(socket)? && !kernel.is_leaving_ipvs_mode(socket)? {
-            let existing = kernel.read_existing_services(socket);
-            if let Err(error) = kernel.replace_table(socket, &existing) {
+    /// Writes the sets and static rules unless they are intact, and keeps the elements that the table has.
+    pub(super) fn ensure_layout(&mut self, socket: &mut Socket) -> Result<()> {
+        if !self.has_expected_layout(socket)? && !self.is_leaving_ipvs_mode(socket)? {
+            let existing = self.read_existing_services(socket);
+            if let Err(error) = self.replace_table(socket, &existing) {
                 tracing::debug!(%error, "failed to migrate nftables Service rules; starting empty");
-                kernel.replace_table(socket, &Table::default())?;
+                self.replace_table(socket, &Table::default())?;
             }
         }
 
-        Ok(kernel)
+        Ok(())
     }
 
     /// Returns whether the table is still that of IPVS mode. It lacks the endpoints, so it must remain

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use crate::fake_api::FakeServer;
+use crate::fake_api::flaky::FlakyClient;
 use clusterd::client::{SharedClient, Target, WriteOptions};
 use clusterd::interfaces::node::PodRef;
 use clusterd::net::{Network, NetworkConfig, inventory, uninstall};
@@ -14,12 +15,42 @@ use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 
 use super::config::default_config;
+use super::lan::until;
 use super::namespace::{Namespace, command};
 use super::podnet::{fetch, serve};
 
 async fn create(client: &SharedClient, gvr: Gvr, namespace: &str, body: Value) {
     let target = Target::all(&gvr, namespace);
     client.create(&target, body, &WriteOptions::default()).await.unwrap();
+}
+
+#[test]
+fn the_guards_return_after_a_flush_although_no_master_has_ever_answered() {
+    let Some(space) = Namespace::new() else { return };
+    let data = tempfile::tempdir().unwrap();
+    let runtime = space.run(|| {
+        command("ip link set lo up");
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+    });
+
+    let api = FlakyClient::new(FakeServer::new(SystemClock::shared()).client());
+    api.set_offline(true);
+    let config = default_config(data.path(), api.clone());
+    let tasks = Tasks::new();
+    let start = runtime.spawn({
+        let tasks = tasks.clone();
+        async move {
+            let informers = Informers::new(api, &tasks);
+            Network::start(config, &informers, &tasks, SystemClock::shared()).await.unwrap()
+        }
+    });
+    let _network = runtime.block_on(start).unwrap();
+
+    let has_guards = || space.command("nft list ruleset").contains("chain guard-input");
+    assert!(has_guards());
+    space.command("nft flush ruleset");
+    until(true, has_guards);
+    runtime.block_on(async { tasks.shutdown().await });
 }
 
 #[test]
