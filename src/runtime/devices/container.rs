@@ -8,7 +8,7 @@ use super::cdi::{self, CdiError};
 use super::messages::DeviceAccess;
 use crate::reconcile::EventType;
 use crate::runtime::Kubelet;
-use crate::runtime::engine::{ContainerOptions, ContainerSpec, Device, Mount};
+use crate::runtime::engine::{ContainerSpec, Device, Mount};
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 
@@ -103,17 +103,13 @@ impl ContainerDevices {
         Ok(())
     }
 
-    pub(in crate::runtime) fn apply(
-        mut self,
-        spec: &mut ContainerSpec,
-        options: &mut ContainerOptions,
-    ) {
+    pub(in crate::runtime) fn apply(mut self, spec: &mut ContainerSpec) {
         // Of several variables with one name, the last counts.
         self.env.append(&mut spec.env);
         self.env.append(&mut self.cdi_env);
         spec.env = self.env;
         spec.groups.extend(self.groups.iter().map(u32::to_string));
-        options.cdi_devices = self.cdi_names;
+        spec.cdi_devices = self.cdi_names;
 
         // Docker rejects duplicates. The pod's own mounts and devices take precedence.
         for mount in self.mounts {
@@ -122,8 +118,8 @@ impl ContainerDevices {
             }
         }
         for device in self.devices {
-            if options.devices.iter().all(|known| known.target != device.target) {
-                options.devices.push(device);
+            if spec.devices.iter().all(|known| known.target != device.target) {
+                spec.devices.push(device);
             }
         }
     }

@@ -15,9 +15,9 @@ use tokio::sync::{broadcast, watch};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
-    ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineError, EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery,
-    Output, OutputStream, Resources, Result, Session, State, Usage,
+    ArchiveStream, Container, ContainerEngine, ContainerSpec, Credentials, EngineError,
+    EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery, Output,
+    OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::stdx::clock::SharedClock;
 
@@ -61,8 +61,6 @@ struct FakeState {
     /// The files that every image has, by path.
     image_files: BTreeMap<String, Bytes>,
     features: EngineFeatures,
-    /// The options of each container, by id.
-    options: BTreeMap<String, ContainerOptions>,
     disk_usage: BTreeMap<String, u64>,
     update_error: Option<String>,
     requests: usize,
@@ -122,9 +120,9 @@ impl FakeEngine {
         self.state.lock().update_error = error.map(str::to_owned);
     }
 
-    /// Returns the options that a container was created with.
-    pub fn container_options(&self, id: &str) -> Option<ContainerOptions> {
-        self.state.lock().options.get(id).cloned()
+    /// Returns the spec that a container was created with.
+    pub fn container_spec(&self, id: &str) -> Option<ContainerSpec> {
+        self.state.lock().containers.get(id).map(|(spec, _)| spec.clone())
     }
 
     /// Sets the result of `disk_usage` for a container. The default is 0.
@@ -316,8 +314,8 @@ impl ContainerEngine for FakeEngine {
         host.containers.get(id).map(|entry| entry.1.clone()).ok_or_else(|| not_found(id))
     }
 
-    async fn create(&self, spec: &ContainerSpec, options: &ContainerOptions) -> Result<String> {
-        let runtime = &options.runtime;
+    async fn create(&self, spec: &ContainerSpec) -> Result<String> {
+        let runtime = &spec.runtime;
         if !runtime.is_empty() && !self.features().await?.runtimes.contains(runtime) {
             return Err(EngineError::Failed(format!("Unknown runtime specified {runtime}")));
         }
@@ -346,7 +344,6 @@ impl ContainerEngine for FakeEngine {
             state: State::Created,
         };
         host.containers.insert(id.clone(), (spec.clone(), container));
-        host.options.insert(id.clone(), options.clone());
         Ok(id)
     }
 
@@ -383,7 +380,6 @@ impl ContainerEngine for FakeEngine {
     async fn remove(&self, id: &str) -> Result<()> {
         drop(self.lock_state_if_reachable()?);
         self.mark_container_exited(id, 137);
-        self.state.lock().options.remove(id);
         let Some((_, container)) = self.lock_state_if_reachable()?.containers.remove(id) else {
             return Ok(());
         };

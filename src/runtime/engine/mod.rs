@@ -171,7 +171,7 @@ pub struct Security {
     pub unmasked_proc: bool,
 }
 
-/// The configuration of a new container. Empty strings and lists select the image's defaults.
+/// The configuration of a new container. Empty values select the defaults of the image or the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerSpec {
     /// The container's name, unique within the engine.
@@ -216,11 +216,6 @@ pub struct ContainerSpec {
     pub security: Security,
     /// The stop signal, or "" for the image's.
     pub stop_signal: String,
-}
-
-/// The settings of a new container beyond its [`ContainerSpec`]. Empty values select the engine's defaults.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerOptions {
     /// Host devices that the container may use.
     pub devices: Vec<Device>,
     /// The parent cgroup: a path with the cgroupfs driver, a slice name with the systemd driver.
@@ -464,7 +459,7 @@ pub trait ContainerEngine: Send + Sync {
     /// Returns one container's current state.
     async fn inspect(&self, id: &str) -> Result<Container>;
     /// Creates a container without starting it, and returns its id.
-    async fn create(&self, spec: &ContainerSpec, options: &ContainerOptions) -> Result<String>;
+    async fn create(&self, spec: &ContainerSpec) -> Result<String>;
     /// Returns the engine's cgroup driver, runtimes and other configuration.
     async fn features(&self) -> Result<EngineFeatures>;
     /// Returns the bytes that a container uses in its writable layer and its log files.

@@ -23,7 +23,7 @@ use super::temporary::never_started_container;
 use crate::model::stack::claims;
 use crate::object::annotations::COPY_FROM_IMAGE;
 use crate::reconcile::Object;
-use crate::runtime::engine::{ContainerOptions, EngineError};
+use crate::runtime::engine::EngineError;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::volumes::system::run_on_blocking_thread;
@@ -116,7 +116,7 @@ async fn fill(
     root: PathBuf,
 ) -> Result<()> {
     let spec = never_started_container(host, model, "image-volume", image_id);
-    let id = host.engine.create(&spec, &ContainerOptions::default()).await?;
+    let id = host.engine.create(&spec).await?;
 
     let copy = async {
         let archive = match host.engine.export_directory(&id, directory).await {

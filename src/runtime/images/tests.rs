@@ -225,7 +225,7 @@ async fn only_unused_images_that_we_pulled_are_removed() {
     }
     fixture.engine.tag_image("tagged:1", "mine:1").await.unwrap();
     let spec = ContainerSpec { image: "used:1".into(), ..ContainerSpec::default() };
-    fixture.engine.create(&spec, &Default::default()).await.unwrap();
+    fixture.engine.create(&spec).await.unwrap();
     assert_eq!(gc::remove_unused_images(&host).await, 0, "the images are too new");
     fixture.clock.advance(Duration::from_secs(120));
     assert_eq!(gc::remove_unused_images(&fixture.host(ImageOptions::default())).await, 1000);

@@ -23,7 +23,6 @@ use super::temporary::never_started_container;
 use super::{ImageError, ImageRequest, extract, waiting_state};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::Host;
-use crate::runtime::engine::ContainerOptions;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::{self, IMAGE_VOLUMES, Volumes};
@@ -100,7 +99,7 @@ async fn extract_image(
     guard: StoreGuard,
 ) -> Result<()> {
     let spec = never_started_container(host, model, "image-volume", image_id);
-    let id = host.engine.create(&spec, &ContainerOptions::default()).await?;
+    let id = host.engine.create(&spec).await?;
 
     let partial = extraction.with_file_name(format!("partial-{}", ids::suffix(10)));
     let unpacked = unpack_container(host, &id, partial.clone(), guard).await;

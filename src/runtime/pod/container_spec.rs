@@ -170,7 +170,6 @@ pub(in crate::runtime) fn build_container(
         name: container_name(model, unit.name(), inputs.attempt),
         image: inputs.image.id.clone(),
         labels: all_labels,
-        hostname: String::new(),
         command,
         args,
         env: environment(model, unit, &variables),
@@ -201,6 +200,7 @@ pub(in crate::runtime) fn build_container(
             .as_ref()
             .and_then(|own| own.stop_signal.clone())
             .unwrap_or_default(),
+        ..ContainerSpec::default()
     })
 }
 

@@ -16,7 +16,7 @@ use crate::object::container_settings::{ContainerSettings, OPEN_FILES_DEFAULT};
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
-use crate::runtime::engine::{Container, ContainerOptions, Device, EngineError};
+use crate::runtime::engine::{Container, ContainerSpec, EngineError};
 use crate::runtime::{Host, Kubelet};
 
 const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
@@ -135,23 +135,22 @@ impl Placement {
         kubelet.cgroups.apply_pod(kubelet, &model.pod, limits).await.map(drop)
     }
 
-    /// Returns the sandbox's container options. It always uses the default OCI runtime, because the node
+    /// Completes the sandbox's spec. The sandbox always uses the default OCI runtime, because the node
     /// configures its network namespace.
-    pub(in crate::runtime) fn sandbox_options(&self) -> ContainerOptions {
-        ContainerOptions {
-            cgroup_parent: self.cgroup_parent.clone(),
-            shim_group: self.shim_group.clone(),
-            discards_output: true,
-            ..ContainerOptions::default()
-        }
+    pub(in crate::runtime) fn apply_to_sandbox(&self, spec: &mut ContainerSpec) {
+        spec.labels.extend(self.sandbox_labels());
+        spec.cgroup_parent.clone_from(&self.cgroup_parent);
+        spec.shim_group.clone_from(&self.shim_group);
+        spec.discards_output = true;
     }
 
-    pub(in crate::runtime) fn container_options(
+    /// Sets the cgroup, the OCI runtime and the limits of one of the pod's containers.
+    pub(in crate::runtime) fn apply(
         &self,
         host: &Host,
         model: &PodModel,
-        devices: Vec<Device>,
-    ) -> ContainerOptions {
+        spec: &mut ContainerSpec,
+    ) {
         // Raising the limit of open files needs CAP_SYS_RESOURCE, as does the lowest OOM score.
         let may_raise_limits = host.machine.oom_floor <= -1000;
         // Another runtime may need another kind of shim, and is often chosen for its isolation.
@@ -166,17 +165,13 @@ impl Placement {
         let own_pids =
             ContainerSettings::of(&model.pod).pids_limit.map(|limit| limit.min(PIDS_MAX));
 
-        ContainerOptions {
-            devices,
-            stop_timeout: Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs())),
-            runtime: self.runtime.clone(),
-            open_files_limit: if may_raise_limits { open_files } else { None },
-            pids_limit: own_pids.or(default_pids),
-            tuning: settings::tuning(host, model, ceiling),
-            cgroup_parent: self.cgroup_parent.clone(),
-            shim_group: shim_group.unwrap_or_default(),
-            ..ContainerOptions::default()
-        }
+        spec.stop_timeout = Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs()));
+        spec.runtime.clone_from(&self.runtime);
+        spec.open_files_limit = if may_raise_limits { open_files } else { None };
+        spec.pids_limit = own_pids.or(default_pids);
+        spec.tuning = settings::tuning(host, model, ceiling);
+        spec.cgroup_parent.clone_from(&self.cgroup_parent);
+        spec.shim_group = shim_group.unwrap_or_default();
     }
 }
 

@@ -26,9 +26,9 @@ use crate::object::{Value, meta};
 use crate::reconcile::{Informers, Object};
 use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
 use crate::runtime::engine::{
-    ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, OutputStream, Resources,
-    Session, State, Usage,
+    ArchiveStream, Container, ContainerEngine, ContainerSpec, Credentials, EngineEvent,
+    EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, OutputStream, Resources, Session, State,
+    Usage,
 };
 use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::{Node, NodeConfig, engine, labels};
@@ -79,7 +79,7 @@ crashing!(ContainerEngine, FakeEngine {
     info() -> engine::Result<EngineInfo>;
     list(label: &str, value: &str) -> engine::Result<Vec<Container>>;
     inspect(id: &str) -> engine::Result<Container>;
-    create(spec: &ContainerSpec, options: &ContainerOptions) -> engine::Result<String>;
+    create(spec: &ContainerSpec) -> engine::Result<String>;
     features() -> engine::Result<EngineFeatures>;
     disk_usage(id: &str) -> engine::Result<u64>;
     log_disk_usage(id: &str) -> engine::Result<u64>;

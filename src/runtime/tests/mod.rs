@@ -126,7 +126,7 @@ impl Fixture {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
         let (name, labels) = (name.to_owned(), labels.collect());
         let spec = ContainerSpec { name, labels, image: "app:1".into(), ..Default::default() };
-        let id = self.engine.create(&spec, &Default::default()).await.unwrap();
+        let id = self.engine.create(&spec).await.unwrap();
         self.engine.start(&id).await.unwrap();
         id
     }

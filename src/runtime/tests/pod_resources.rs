@@ -261,8 +261,8 @@ async fn a_runtime_class_selects_the_runtime_and_an_unknown_handler_is_named() {
     }
     fixture.wait_for_pod("runc", |pod| pod_phase(pod) == "Running").await;
     let id = fixture.engine.running("k8s_main_runc_").unwrap();
-    let options = fixture.engine.container_options(&id).unwrap();
-    assert_eq!((&*options.runtime, options.stop_timeout), ("runc", Some(Duration::from_secs(120))));
+    let created = fixture.engine.container_spec(&id).unwrap();
+    assert_eq!((&*created.runtime, created.stop_timeout), ("runc", Some(Duration::from_secs(120))));
     let is_refusal = |event: &String| event.contains("no runtime for \"kata\" is configured");
     fixture.wait_until(|fixture| fixture.event_messages().iter().any(is_refusal)).await;
     assert_eq!(fixture.engine.containers().len(), 2);

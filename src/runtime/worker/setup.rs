@@ -382,25 +382,24 @@ async fn create_sandbox(
     joined: &Joined,
 ) -> Result<Container, EngineError> {
     let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
-    spec.labels.extend(placement.sandbox_labels());
+    placement.apply_to_sandbox(&mut spec);
     joined.apply(&mut spec);
-    let options = placement.sandbox_options();
 
-    let id = match kubelet.engine.create(&spec, &options).await {
+    let id = match kubelet.engine.create(&spec).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
             embedded::load_pause_image(&*kubelet.engine).await?;
-            kubelet.engine.create(&spec, &options).await?
+            kubelet.engine.create(&spec).await?
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
             remove_container_attempt(kubelet, model, labels::SANDBOX_NAME, attempt).await?;
-            kubelet.engine.create(&spec, &options).await?
+            kubelet.engine.create(&spec).await?
         }
         other => other?,
     };
 
-    match options.shim_group.is_empty() {
+    match spec.shim_group.is_empty() {
         true => kubelet.engine.start(&id).await?,
         false => kubelet.node_shim.start_sandbox(&*kubelet.engine, &id).await?,
     }

@@ -12,9 +12,9 @@ use jiff::Timestamp;
 use super::tuning::tuned;
 use crate::object::lifecycle::HealthTimes;
 use crate::runtime::engine::{
-    Container, ContainerOptions, ContainerSpec, Credentials, Device, EngineError, EngineEvent,
-    EngineInfo, EventKind, IDENTITY_TOKEN_USER, Image, Mount, Namespace, Propagation, Resources,
-    Result, Security, State, Usage,
+    Container, ContainerSpec, Credentials, Device, EngineError, EngineEvent, EngineInfo, EventKind,
+    IDENTITY_TOKEN_USER, Image, Mount, Namespace, Propagation, Resources, Result, Security, State,
+    Usage,
 };
 
 /// The number of log files that Docker keeps for a container.
@@ -281,7 +281,7 @@ fn namespace_mode(namespace: &Namespace, own: &str, shared: &str) -> Option<Stri
     })
 }
 
-fn to_docker_mount(mount: &Mount, options: &ContainerOptions) -> models::Mount {
+fn to_docker_mount(mount: &Mount, spec: &ContainerSpec) -> models::Mount {
     use models::MountBindOptionsPropagationEnum as Mode;
     let propagation = match mount.propagation {
         // Let Docker choose the mount propagation: it uses rprivate, except for paths that contain or lie
@@ -292,7 +292,7 @@ fn to_docker_mount(mount: &Mount, options: &ContainerOptions) -> models::Mount {
     };
 
     // From version 25, Docker makes submounts read-only unless it is told not to.
-    let is_recursive = options.recursive_read_only.contains(&mount.target);
+    let is_recursive = spec.recursive_read_only.contains(&mount.target);
     let bind_options = models::MountBindOptions {
         propagation,
         read_only_non_recursive: (mount.read_only && !is_recursive).then_some(true),
@@ -343,8 +343,8 @@ fn security_options(security: &Security) -> Vec<String> {
 }
 
 /// The Docker log driver configuration, with upstream's log rotation (10 MiB, 5 files).
-fn log_config(options: &ContainerOptions) -> models::HostConfigLogConfig {
-    if options.discards_output {
+fn log_config(spec: &ContainerSpec) -> models::HostConfigLogConfig {
+    if spec.discards_output {
         return models::HostConfigLogConfig { typ: Some("none".to_owned()), config: None };
     }
 
@@ -357,23 +357,23 @@ fn log_config(options: &ContainerOptions) -> models::HostConfigLogConfig {
     }
 }
 
-fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::HostConfig {
+fn host_config(spec: &ContainerSpec) -> models::HostConfig {
     let Resources { cpu_shares, cpu_quota, cpu_period, memory, oom_score_adj } = spec.resources;
     let security = &spec.security;
-    let open_files = options.open_files_limit.map(|limit| models::ResourcesUlimits {
+    let open_files = spec.open_files_limit.map(|limit| models::ResourcesUlimits {
         name: Some("nofile".to_owned()),
         soft: Some(limit),
         hard: Some(limit),
     });
 
     models::HostConfig {
-        devices: Some(options.devices.iter().map(to_device_mapping).collect()),
-        device_requests: cdi_requests(&options.cdi_devices),
-        cgroup_parent: non_empty_string(&options.cgroup_parent),
-        runtime: non_empty_string(&options.runtime),
-        annotations: non_empty_string(&options.shim_group)
+        devices: Some(spec.devices.iter().map(to_device_mapping).collect()),
+        device_requests: cdi_requests(&spec.cdi_devices),
+        cgroup_parent: non_empty_string(&spec.cgroup_parent),
+        runtime: non_empty_string(&spec.runtime),
+        annotations: non_empty_string(&spec.shim_group)
             .map(|group| HashMap::from([(SHIM_GROUP.to_owned(), group)])),
-        pids_limit: options.pids_limit,
+        pids_limit: spec.pids_limit,
         ulimits: open_files.map(|limit| vec![limit]),
         cpu_shares: non_zero(cpu_shares),
         cpu_quota: non_zero(cpu_quota),
@@ -382,7 +382,7 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         // A memory+swap limit equal to the memory limit disables swap, as upstream does by default.
         memory_swap: non_zero(memory),
         oom_score_adj: Some(oom_score_adj),
-        log_config: Some(log_config(options)),
+        log_config: Some(log_config(spec)),
         network_mode: namespace_mode(&spec.network, "none", "none"),
         ipc_mode: namespace_mode(&spec.ipc, "private", "shareable"),
         pid_mode: namespace_mode(&spec.pid, "", ""),
@@ -390,7 +390,7 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         // Pods are in the host's user namespace, also if Docker is set to remap users.
         userns_mode: Some("host".to_owned()),
         cgroupns_mode: security.privileged.then_some(models::HostConfigCgroupnsModeEnum::HOST),
-        mounts: Some(spec.mounts.iter().map(|mount| to_docker_mount(mount, options)).collect()),
+        mounts: Some(spec.mounts.iter().map(|mount| to_docker_mount(mount, spec)).collect()),
         cap_add: non_empty_list(&security.cap_add),
         cap_drop: non_empty_list(&security.cap_drop),
         group_add: non_empty_list(&spec.groups),
@@ -417,16 +417,13 @@ pub(super) fn container_update_body(resources: &Resources) -> models::ContainerU
     }
 }
 
-pub(super) fn container_create_body(
-    spec: &ContainerSpec,
-    options: &ContainerOptions,
-) -> models::ContainerCreateBody {
+pub(super) fn container_create_body(spec: &ContainerSpec) -> models::ContainerCreateBody {
     // Docker converts the stop timeout from seconds to nanoseconds, which must not overflow.
     let seconds =
         |timeout: std::time::Duration| i32::try_from(timeout.as_secs()).unwrap_or(i32::MAX);
 
     models::ContainerCreateBody {
-        stop_timeout: options.stop_timeout.map(|timeout| i64::from(seconds(timeout))),
+        stop_timeout: spec.stop_timeout.map(|timeout| i64::from(seconds(timeout))),
         hostname: non_empty_string(&spec.hostname),
         user: non_empty_string(&spec.user),
         tty: Some(spec.tty),
@@ -444,7 +441,7 @@ pub(super) fn container_create_body(
             test: Some(vec!["NONE".to_owned()]),
             ..Default::default()
         }),
-        host_config: Some(tuned(host_config(spec, options), &options.tuning)),
+        host_config: Some(tuned(host_config(spec), &spec.tuning)),
         ..Default::default()
     }
 }
@@ -520,8 +517,7 @@ mod tests {
             },
             ..ContainerSpec::default()
         };
-        let body = serde_json::to_value(container_create_body(&spec, &ContainerOptions::default()))
-            .unwrap();
+        let body = serde_json::to_value(container_create_body(&spec)).unwrap();
         let host = &body["HostConfig"];
         assert_eq!(body["Entrypoint"], serde_json::json!(["/c"]));
         assert_eq!(body["User"], "1:2");
@@ -539,7 +535,7 @@ mod tests {
 
     #[test]
     fn create_body_includes_every_option() {
-        let options = ContainerOptions {
+        let spec = ContainerSpec {
             devices: vec![Device { source: "/dev/a".into(), target: "/b".into(), read_only: true }],
             cdi_devices: vec!["a.io/b=c".into()],
             cgroup_parent: "/kubepods/pod1".into(),
@@ -547,12 +543,11 @@ mod tests {
             runtime: "runsc".into(),
             open_files_limit: Some(4096),
             pids_limit: Some(100),
-            recursive_read_only: Vec::new(),
             shim_group: "group".into(),
             discards_output: true,
-            tuning: Default::default(),
+            ..ContainerSpec::default()
         };
-        let body = container_create_body(&ContainerSpec::default(), &options);
+        let body = container_create_body(&spec);
         let body = serde_json::to_value(body).unwrap();
         let host = &body["HostConfig"];
         assert_eq!(body["StopTimeout"], 120);
@@ -572,7 +567,7 @@ mod tests {
 
     #[test]
     fn docker_keeps_five_log_files_of_ten_megabytes() {
-        let options = log_config(&ContainerOptions::default()).config.unwrap();
+        let options = log_config(&ContainerSpec::default()).config.unwrap();
         assert_eq!([&options["max-file"], &options["max-size"]], ["5", "10m"]);
     }
 
@@ -613,9 +608,9 @@ mod tests {
             |(target, read_only)| Mount { target: target.into(), read_only, ..Mount::default() },
         );
         let recursive_read_only = vec!["/recursive".to_owned()];
-        let options = ContainerOptions { recursive_read_only, ..ContainerOptions::default() };
+        let spec = ContainerSpec { recursive_read_only, ..ContainerSpec::default() };
 
-        let found = mounts.map(|mount| to_docker_mount(&mount, &options).bind_options);
+        let found = mounts.map(|mount| to_docker_mount(&mount, &spec).bind_options);
         let expected = serde_json::json!([
             {"ReadOnlyNonRecursive": true}, {"ReadOnlyForceRecursive": true}, {}]);
         assert_eq!(serde_json::to_value(found).unwrap(), expected);
@@ -628,7 +623,7 @@ mod tests {
             let security = Security { privileged, ..Security::default() };
             let spec = ContainerSpec { security, ..ContainerSpec::default() };
 
-            let config = host_config(&spec, &ContainerOptions::default());
+            let config = host_config(&spec);
             assert_eq!(config.cgroupns_mode, expected);
             assert_eq!(config.userns_mode.as_deref(), Some("host"));
         }

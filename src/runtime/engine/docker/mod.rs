@@ -31,9 +31,9 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
-    ArchiveStream, Container, ContainerEngine, ContainerOptions, ContainerSpec, Credentials,
-    EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output,
-    OutputStream, Resources, Result, Session, State, Usage,
+    ArchiveStream, Container, ContainerEngine, ContainerSpec, Credentials, EngineError,
+    EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output, OutputStream,
+    Resources, Result, Session, State, Usage,
 };
 use crate::object::lifecycle::HealthTimes;
 use crate::runtime::stats::operations::EngineRequest;
@@ -170,7 +170,7 @@ impl ContainerEngine for DockerEngine {
 
     async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
         let client = self.client().await?;
-        let id = self.create(reader, &ContainerOptions::default()).await?;
+        let id = self.create(reader).await?;
         let files = image_files::read_all(&client, &id, paths).await;
         self.remove(&id).await?;
         files
@@ -257,8 +257,8 @@ impl ContainerEngine for DockerEngine {
         Ok(container)
     }
 
-    async fn create(&self, spec: &ContainerSpec, options: &ContainerOptions) -> Result<String> {
-        let body = convert::container_create_body(spec, options);
+    async fn create(&self, spec: &ContainerSpec) -> Result<String> {
+        let body = convert::container_create_body(spec);
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
 

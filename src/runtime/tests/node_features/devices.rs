@@ -181,7 +181,7 @@ async fn devices_stay_exclusive_across_restarts_of_containers_the_plugin_and_the
     fixture.start_pod("first", request_widget).await;
     assert_eq!(fixture.widgets_of("first"), "c");
     let id = fixture.container_of("first").unwrap();
-    assert_eq!(fixture.engine.container_options(&id).unwrap().devices[0].target, "/dev/null");
+    assert_eq!(fixture.engine.container_spec(&id).unwrap().devices[0].target, "/dev/null");
     fixture.engine.exit(&id, 1);
     fixture.wait_until(|it| it.container_of("first").is_some_and(|new| new != id)).await;
     assert_eq!(fixture.widgets_of("first"), "c");
@@ -340,16 +340,16 @@ async fn cdi_devices_are_applied_here_or_left_to_an_engine_that_can() {
 
     *plugin.access.lock() = Some(cdi_access("plain"));
     fixture.start_pod("plain", request_widget).await;
-    let options = fixture.engine.container_options(&fixture.container_of("plain").unwrap());
+    let created = fixture.engine.container_spec(&fixture.container_of("plain").unwrap());
     assert_eq!(fixture.widgets_of("plain"), "cdi");
-    assert_eq!(options.unwrap().devices[0].source, "/dev/zero");
+    assert_eq!(created.unwrap().devices[0].source, "/dev/zero");
 
     let annotations = [("cdi.k8s.io/mock".to_owned(), format!("{RESOURCE}=hooked"))].into();
     *plugin.access.lock() = Some(DeviceAccess { annotations, ..Default::default() });
     fixture.start_pod("hooked", request_widget).await;
-    let options = fixture.engine.container_options(&fixture.container_of("hooked").unwrap());
+    let created = fixture.engine.container_spec(&fixture.container_of("hooked").unwrap());
     assert_eq!(fixture.widgets_of("hooked"), "for-exec");
-    assert_eq!(options.unwrap().cdi_devices, [format!("{RESOURCE}=hooked")]);
+    assert_eq!(created.unwrap().cdi_devices, [format!("{RESOURCE}=hooked")]);
     host.tasks.shutdown().await;
 }
 

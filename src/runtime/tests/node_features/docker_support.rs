@@ -32,10 +32,10 @@ async fn recursive_read_only_mounts_follow_the_support_of_the_runtime() {
 
         let pod = fixture.wait_for_pod("web", |_| true).await;
         let status = first_container_status(&pod);
-        match fixture.container_of("web").and_then(|id| fixture.engine.container_options(&id)) {
-            Some(options) => {
+        match fixture.container_of("web").and_then(|id| fixture.engine.container_spec(&id)) {
+            Some(created) => {
                 assert_eq!(status["volumeMounts"][0]["recursiveReadOnly"], expected);
-                assert_eq!(options.recursive_read_only == ["/v"], expected == "Enabled");
+                assert_eq!(created.recursive_read_only == ["/v"], expected == "Enabled");
             }
             None => assert_eq!(status["state"]["waiting"]["reason"], expected),
         }

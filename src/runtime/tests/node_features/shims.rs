@@ -17,7 +17,7 @@ fn fixture_with_groups() -> Fixture {
 /// Returns the shim of a running container by containerd's rule: its group, or else its id.
 fn shim_of(fixture: &Fixture, name: &str) -> String {
     let id = fixture.container_of(name).unwrap();
-    let group = fixture.engine.container_options(&id).unwrap().shim_group;
+    let group = fixture.engine.container_spec(&id).unwrap().shim_group;
     if group.is_empty() { id } else { group }
 }
 

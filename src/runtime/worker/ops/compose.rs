@@ -5,7 +5,7 @@ use std::path::Path;
 use super::StartContainerOperation;
 use crate::model::stack::pods::is_pre_start_step;
 use crate::reconcile::Object;
-use crate::runtime::engine::{Container, ContainerOptions, ContainerSpec, Mount};
+use crate::runtime::engine::{Container, ContainerSpec, Mount};
 use crate::runtime::images::populate;
 use crate::runtime::pod::model::ContainerKind;
 use crate::runtime::worker::StartError;
@@ -17,21 +17,21 @@ impl StartContainerOperation {
     /// to them.
     pub(super) async fn build_spec_with_volumes_of_service(
         &self,
-    ) -> Result<(ContainerSpec, ContainerOptions), StartError> {
+    ) -> Result<ContainerSpec, StartError> {
         let Self { kubelet, model, unit, .. } = self;
         let mut of_service = Vec::new();
         if is_pre_start_step(&model.pod, unit.name())
             && let Some(main) = model.of(ContainerKind::Regular).next()
         {
             let service = Self { unit: main.clone(), attempt: 0, ..self.clone() };
-            of_service = Box::pin(service.build_container_spec()).await?.0.mounts;
+            of_service = Box::pin(service.build_container_spec()).await?.mounts;
             let marked = populate::mark_as_filled(kubelet, model).await;
             marked.map_err(|error| self.create_error(error))?;
         }
 
-        let (mut spec, options) = self.build_container_spec().await?;
+        let mut spec = self.build_container_spec().await?;
         self.share_anonymous_volumes(of_service, &mut spec);
-        Ok((spec, options))
+        Ok(spec)
     }
 
     /// Gives a step the service's anonymous volumes and those of `volumes_from`, which the pod's spec

@@ -28,7 +28,7 @@ use crate::object::lifecycle::HOOK_TIME_MAX;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
-use crate::runtime::engine::{Container, ContainerOptions, ContainerSpec, EngineError, State};
+use crate::runtime::engine::{Container, ContainerSpec, EngineError, State};
 use crate::runtime::node::cri_logs;
 use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
@@ -218,7 +218,7 @@ impl StartContainerOperation {
         }
         self.remove_old_attempts().await;
 
-        let (spec, options) = tokio::select! {
+        let spec = tokio::select! {
             built = Box::pin(self.build_spec_with_volumes_of_service()) => built?,
             // The pod is terminating, so the container is no longer needed.
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
@@ -228,7 +228,7 @@ impl StartContainerOperation {
             permit = self.kubelet.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        let id = permit.run(self.create_and_start(&spec, &options)).await?;
+        let id = permit.run(self.create_and_start(&spec)).await?;
         let container = self.inspect_container(&id).await?;
 
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
@@ -263,8 +263,8 @@ impl StartContainerOperation {
         }
     }
 
-    /// Builds the container's engine spec and options from its environment, images and devices.
-    async fn build_container_spec(&self) -> Result<(ContainerSpec, ContainerOptions), StartError> {
+    /// Builds the container's engine spec from its environment, images and devices.
+    async fn build_container_spec(&self) -> Result<ContainerSpec, StartError> {
         let Self { kubelet, model, unit, .. } = self;
         let snapshot =
             self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
@@ -305,26 +305,25 @@ impl StartContainerOperation {
             .map_err(|error| self.create_error(format!("cannot provide /var/log/pods: {error}")))?;
 
         let of_host = devices::take_host_devices(model, unit, &mut spec).await;
-        let mut own = of_host.map_err(|error| self.config_error(format!("{error:#}")))?;
+        spec.devices = of_host.map_err(|error| self.config_error(format!("{error:#}")))?;
         let of_volumes = kubelet.volumes.container_volume_devices(model, unit);
-        own.extend(of_volumes.map_err(|error| self.create_error(error))?);
+        spec.devices.extend(of_volumes.map_err(|error| self.create_error(error))?);
 
-        let mut options = self.placement.container_options(kubelet, model, own);
+        self.placement.apply(kubelet, model, &mut spec);
         // Viewers can read a log, and the output may be a database's dump.
-        options.discards_output |= awaits_client(&model.pod, unit.name());
+        spec.discards_output = awaits_client(&model.pod, unit.name());
         let of_plugins = devices::prepare_container(kubelet, model, unit).await;
-        of_plugins.map_err(|error| self.create_error(error))?.apply(&mut spec, &mut options);
+        of_plugins.map_err(|error| self.create_error(error))?.apply(&mut spec);
 
         let is_supported = self.placement.supports_recursive_read_only(kubelet);
-        options.recursive_read_only =
-            container_spec::recursive_read_only_targets(unit, is_supported)
-                .map_err(|error| self.config_error(error))?;
-        if !options.recursive_read_only.is_empty() {
+        spec.recursive_read_only = container_spec::recursive_read_only_targets(unit, is_supported)
+            .map_err(|error| self.config_error(error))?;
+        if !spec.recursive_read_only.is_empty() {
             spec.labels.insert(labels::RECURSIVE_READ_ONLY.to_owned(), "true".to_owned());
         }
 
         Box::pin(volumes::manager::wait_for_copies(kubelet, model.pod.uid())).await;
-        Ok((spec, options))
+        Ok(spec)
     }
 
     /// Puts the image's `VOLUME`s and a stack's anonymous volumes on PVCs, and checks a stack's bind mounts.
@@ -399,12 +398,8 @@ impl StartContainerOperation {
     }
 
     /// Creates and starts the container, and returns its id.
-    async fn create_and_start(
-        &self,
-        spec: &ContainerSpec,
-        options: &ContainerOptions,
-    ) -> Result<String, StartError> {
-        let created = self.create_container(spec, options).await;
+    async fn create_and_start(&self, spec: &ContainerSpec) -> Result<String, StartError> {
+        let created = self.create_container(spec).await;
         let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");
         if let Some(heritage) = &self.heritage
@@ -442,12 +437,8 @@ impl StartContainerOperation {
         Ok(id)
     }
 
-    async fn create_container(
-        &self,
-        spec: &ContainerSpec,
-        options: &ContainerOptions,
-    ) -> Result<String, EngineError> {
-        match self.kubelet.engine.create(spec, options).await {
+    async fn create_container(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
+        match self.kubelet.engine.create(spec).await {
             Err(EngineError::Conflict(_)) => {
                 remove_container_attempt(
                     &self.kubelet,
@@ -456,7 +447,7 @@ impl StartContainerOperation {
                     self.attempt,
                 )
                 .await?;
-                self.kubelet.engine.create(spec, options).await
+                self.kubelet.engine.create(spec).await
             }
             other => other,
         }
