@@ -116,9 +116,9 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let flags = options.kubelet_options;
     let config = runtime::NodeConfig {
         name: base.name,
-        ip: base.ips.primary(),
+        ips: base.ips,
         data_dir: base.data_dir.join("node"),
-        cluster_dns: Some(cluster.stacks.primary().dns),
+        cluster_dns: Some(cluster.stacks.map(|stack| stack.dns)),
         cluster_domain: cluster.cluster_domain,
         labels: options.labels,
         annotations: options.annotations,
@@ -131,8 +131,6 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let path = flags.pod_manifest_path.clone();
     let settings = Settings {
         config,
-        node_ips: base.ips,
-        cluster_dns: Some(cluster.stacks.map(|stack| stack.dns)),
         options: flags,
         storage_dir: base.data_dir.join(runtime::volumes::STORAGE),
         cluster_ca: Some(options.ca_pem),

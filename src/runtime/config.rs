@@ -6,17 +6,19 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1 as core;
 
+use crate::stdx::net::ip::DualStack;
+
 /// The kubelet's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// The node's name.
     pub name: String,
-    /// The node's internal IP.
-    pub ip: IpAddr,
+    /// The node's internal IPs. They need not cover all of the cluster's families.
+    pub ips: DualStack<IpAddr>,
     /// The kubelet's root directory, which holds pod directories and volumes.
     pub data_dir: PathBuf,
-    /// The IP of the cluster DNS Service, if any.
-    pub cluster_dns: Option<IpAddr>,
+    /// The IP of the cluster DNS Service in each of the cluster's families, if there is such a Service.
+    pub cluster_dns: Option<DualStack<IpAddr>>,
     /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
     /// Node labels in addition to the well-known ones.

@@ -42,7 +42,7 @@ impl Fixture {
     pub(super) fn host(&self, options: ImageOptions) -> SharedKubelet {
         let config = NodeConfig {
             name: "n1".into(),
-            ip: "192.0.2.1".parse().unwrap(),
+            ips: "192.0.2.1".parse().unwrap(),
             data_dir: self.dir.path().to_owned(),
             cluster_dns: None,
             cluster_domain: "cluster.local".into(),

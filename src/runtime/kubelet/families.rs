@@ -1,4 +1,4 @@
-//! The node's and the DNS server's address in each IP family, and what follows from them for a pod.
+//! What follows for a pod from the IP families of the node and the cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,30 +6,15 @@ use crate::interfaces::node::IpPortMapping;
 use crate::runtime::NodeConfig;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily};
 
-/// The addresses of which [`NodeConfig`] has only the primary ones.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::runtime) struct IpFamilies {
-    /// They need not cover all of the cluster's families.
-    pub node_ips: DualStack<IpAddr>,
-    pub cluster_dns: Option<DualStack<IpAddr>>,
-}
-
-impl IpFamilies {
-    pub fn single(config: &NodeConfig) -> Self {
-        Self {
-            node_ips: DualStack::single(config.ip),
-            cluster_dns: config.cluster_dns.map(DualStack::single),
-        }
-    }
-
-    fn of_cluster(self) -> DualStack<Family> {
-        self.cluster_dns.unwrap_or(self.node_ips).families()
+impl NodeConfig {
+    fn cluster_families(&self) -> DualStack<Family> {
+        self.cluster_dns.unwrap_or(self.ips).families()
     }
 
     /// Selects `status.podIPs`. A CNI plug-in may assign any number of addresses in any order, but the API
     /// takes one of each family.
-    pub fn pod_ips(self, assigned: &[IpAddr]) -> Vec<IpAddr> {
-        let primary = self.of_cluster().primary();
+    pub(in crate::runtime) fn pod_ips(&self, assigned: &[IpAddr]) -> Vec<IpAddr> {
+        let primary = self.cluster_families().primary();
         let first = assigned.iter().find(|address| address.family() == primary);
         let second = assigned.iter().find(|address| address.family() != primary);
 
@@ -38,7 +23,7 @@ impl IpFamilies {
 
     /// Returns the addresses of the cluster DNS that a pod can reach, or else the primary one. A pod that is
     /// older than the cluster's second family has no address in it.
-    pub fn name_servers(self, pod_ips: &[IpAddr]) -> Vec<IpAddr> {
+    pub(in crate::runtime) fn name_servers(&self, pod_ips: &[IpAddr]) -> Vec<IpAddr> {
         let Some(servers) = self.cluster_dns else { return Vec::new() };
 
         let reachable: Vec<_> = pod_ips.iter().filter_map(|ip| servers.get(ip.family())).collect();
@@ -47,8 +32,11 @@ impl IpFamilies {
 
     /// In an IPv4 cluster, replaces `0.0.0.0` by `None`. It means the same there, and is the form in which
     /// earlier releases read and write the network's records.
-    pub fn normalize_host_ports(self, mut ports: Vec<IpPortMapping>) -> Vec<IpPortMapping> {
-        if self.of_cluster().get(Family::V6).is_none() {
+    pub(in crate::runtime) fn normalize_host_ports(
+        &self,
+        mut ports: Vec<IpPortMapping>,
+    ) -> Vec<IpPortMapping> {
+        if self.cluster_families().get(Family::V6).is_none() {
             for port in &mut ports {
                 port.host_ip = port.host_ip.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
             }
@@ -78,9 +66,10 @@ pub(in crate::runtime) fn host_port_warning(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::tests::node_config;
 
-    fn cluster(dns: &str) -> IpFamilies {
-        IpFamilies { node_ips: "192.0.2.1".parse().unwrap(), cluster_dns: dns.parse().ok() }
+    fn cluster(dns: &str) -> NodeConfig {
+        NodeConfig { cluster_dns: dns.parse().ok(), ..node_config("/".into()) }
     }
 
     fn ips(text: &str) -> Vec<IpAddr> {

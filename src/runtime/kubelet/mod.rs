@@ -10,7 +10,6 @@ mod orphans;
 mod state;
 mod sync_loop;
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,6 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{mpsc, watch};
 
 use self::engine_watch::{EngineWatcher, LogFiles};
-use self::families::IpFamilies;
 use self::state::JobMetrics;
 use self::sync_loop::{SyncLoop, Workers};
 use super::engine::SharedEngine;
@@ -44,7 +42,6 @@ use crate::model::health_checks::HostHealth;
 use crate::reconcile::{Informer, Informers, Recorder};
 use crate::runtime::stats::sockets::SocketService;
 use crate::stdx::clock::{SharedClock, wait_until_clock_is_set};
-use crate::stdx::net::ip::DualStack;
 use crate::stdx::tasks::backoff::Backoff;
 use crate::stdx::tasks::{Policy, RESTART, Tasks};
 
@@ -62,10 +59,6 @@ const ENGINE_RETRY: Policy =
 pub struct Settings {
     pub(crate) config: NodeConfig,
     pub(crate) options: KubeletOptions,
-    /// The node's addresses. The primary one is `config.ip`.
-    pub(crate) node_ips: DualStack<IpAddr>,
-    /// The DNS address in each of the cluster's families. The primary one is `config.cluster_dns`.
-    pub(crate) cluster_dns: Option<DualStack<IpAddr>>,
     /// Where `local-path` volumes are stored.
     pub(crate) storage_dir: PathBuf,
     /// The certificate that `kube-root-ca.crt` normally has.
@@ -76,9 +69,8 @@ impl Settings {
     /// Returns the default settings of a node.
     pub fn new(config: NodeConfig) -> Self {
         let storage_dir = config.data_dir.join(volumes::STORAGE);
-        let IpFamilies { node_ips, cluster_dns } = IpFamilies::single(&config);
         let options = KubeletOptions::default();
-        Self { config, options, node_ips, cluster_dns, storage_dir, cluster_ca: None }
+        Self { config, options, storage_dir, cluster_ca: None }
     }
 }
 
@@ -138,7 +130,7 @@ async fn refresh_volumes_after_clock_steps(
 impl Node {
     /// Builds a kubelet without starting it. Fails if the machine's capacity cannot be read.
     pub fn new(settings: Settings, dependencies: Dependencies<'_>) -> anyhow::Result<Self> {
-        let Settings { config, options, node_ips, cluster_dns, storage_dir, cluster_ca } = settings;
+        let Settings { config, options, storage_dir, cluster_ca } = settings;
         let Dependencies { client, informers, engine, network, clock, tasks } = dependencies;
 
         std::fs::create_dir_all(config.data_dir.join("pods"))?;
@@ -170,9 +162,7 @@ impl Node {
             machine,
         };
 
-        let families = IpFamilies { node_ips, cluster_dns };
-        let kubelet =
-            Arc::new(Kubelet::new(Arc::new(host), options, families, storage_dir, informers.of()));
+        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, storage_dir, informers.of()));
         static_pods::merge_pod_sources(&kubelet, &api_pods);
 
         let container_logs = ContainerLogs::new(kubelet.pods.clone());

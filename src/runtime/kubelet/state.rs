@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::families::IpFamilies;
 use crate::model::container_logs::ContainerLogs;
 use crate::model::health_checks::HostHealth;
 use crate::object::quantity::Quantity;
@@ -45,7 +44,6 @@ pub(in crate::runtime) struct JobMetrics {
 pub(in crate::runtime) struct Kubelet {
     pub host: SharedHost,
     pub options: KubeletOptions,
-    pub families: IpFamilies,
 
     pub cgroups: Arc<CgroupManager>,
     pub devices: Arc<DeviceManager>,
@@ -90,7 +88,6 @@ impl Kubelet {
     pub fn new(
         host: SharedHost,
         options: KubeletOptions,
-        families: IpFamilies,
         storage_dir: PathBuf,
         cluster_nodes: Informer<core::Node>,
     ) -> Self {
@@ -100,7 +97,6 @@ impl Kubelet {
         Self {
             host,
             options,
-            families,
             cgroups: Arc::default(),
             devices: Arc::new(DeviceManager::new(node_status_changed.clone())),
             eviction: Arc::default(),
@@ -132,7 +128,7 @@ impl Kubelet {
     pub fn downward_api_node_info(&self) -> DownwardNodeInfo {
         DownwardNodeInfo {
             name: self.config.name.clone(),
-            ip: self.families.node_ips.to_string(),
+            ip: self.config.ips.to_string(),
             allocatable: self.allocatable(),
         }
     }

@@ -392,7 +392,7 @@ impl StatusUpdater {
         conditions.extend(conditions::node_conditions(kubelet, node, &health, reason, now));
 
         let addresses =
-            kubelet.options.external.status_list(kubelet.families.node_ips, &kubelet.config.name);
+            kubelet.options.external.status_list(kubelet.config.ips, &kubelet.config.name);
         let mut status = json!({
             "capacity": capacity,
             "allocatable": allocatable,

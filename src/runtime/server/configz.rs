@@ -16,7 +16,7 @@ pub(super) fn describe(kubelet: &Kubelet) -> Value {
     let images = &options.images;
     let restart_period = duration::format(options.max_container_restart_period);
     let transition_period = duration::format(options.eviction.eviction_pressure_transition_period);
-    let cluster_dns = kubelet.families.cluster_dns.map(|addresses| addresses.to_string());
+    let cluster_dns = kubelet.config.cluster_dns.map(|addresses| addresses.to_string());
 
     let mut settings = fixed_settings();
     for (field, value) in [

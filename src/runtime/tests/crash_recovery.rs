@@ -31,7 +31,7 @@ use crate::runtime::engine::{
     Usage,
 };
 use crate::runtime::kubelet::{Dependencies, Settings};
-use crate::runtime::{Node, NodeConfig, engine, labels};
+use crate::runtime::{Node, engine, labels};
 use crate::stdx::clock::{SharedClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
@@ -151,18 +151,7 @@ impl Fixture {
     /// crash.
     fn start_crashing_kubelet(&self, steps: i64) -> (Tasks, CancellationToken) {
         let tasks = Tasks::new();
-        let config = NodeConfig {
-            name: "n1".into(),
-            ip: "192.0.2.1".parse().unwrap(),
-            data_dir: self.dir.path().to_owned(),
-            cluster_dns: None,
-            cluster_domain: "cluster.local".into(),
-            annotations: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            taints: Vec::new(),
-            port: 10250,
-            version: "v1.36.2".into(),
-        };
+        let config = super::node_config(self.dir.path().to_owned());
         let crashed = CancellationToken::new();
         let budget =
             Arc::new(CrashCountdown { remaining: AtomicI64::new(steps), crashed: crashed.clone() });

@@ -3,7 +3,6 @@
 use serde_json::json;
 
 use super::{Fixture, pod_phase, pod_spec};
-use crate::runtime::kubelet::Settings;
 use crate::stdx::tasks::Tasks;
 
 #[tokio::test]
@@ -20,8 +19,8 @@ async fn running_pods_gain_the_second_address_of_their_node() {
     let containers = fixture.engine.containers().len();
 
     let node = Tasks::new();
-    let node_ips = "192.0.2.1,2001:db8::1".parse().unwrap();
-    let settings = Settings { node_ips, ..fixture.settings() };
+    let mut settings = fixture.settings();
+    settings.config.ips = "192.0.2.1,2001:db8::1".parse().unwrap();
     fixture.build_node_with_settings(&node, fixture.client.clone(), settings).start();
 
     let both = json!([{"ip": "192.0.2.1"}, {"ip": "2001:db8::1"}]);

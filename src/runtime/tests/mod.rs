@@ -36,6 +36,22 @@ mod node_features;
 mod token_renewal;
 mod volumes;
 
+/// Returns the configuration of the node "n1", which has one IPv4 address and no cluster DNS.
+pub(super) fn node_config(data_dir: std::path::PathBuf) -> NodeConfig {
+    NodeConfig {
+        name: "n1".into(),
+        ips: "192.0.2.1".parse().unwrap(),
+        data_dir,
+        cluster_dns: None,
+        cluster_domain: "cluster.local".into(),
+        labels: Default::default(),
+        annotations: Default::default(),
+        taints: Vec::new(),
+        port: 10250,
+        version: "v1.36.2".into(),
+    }
+}
+
 /// The kubelet's dependencies, as in-memory fakes.
 pub(super) struct Fixture {
     clock: SharedClock,
@@ -94,18 +110,7 @@ impl Fixture {
     }
 
     fn settings(&self) -> Settings {
-        Settings::new(NodeConfig {
-            name: "n1".into(),
-            ip: "192.0.2.1".parse().unwrap(),
-            data_dir: self.dir.path().to_owned(),
-            cluster_dns: None,
-            cluster_domain: "cluster.local".into(),
-            labels: Default::default(),
-            annotations: Default::default(),
-            taints: Vec::new(),
-            port: 10250,
-            version: "v1.36.2".into(),
-        })
+        Settings::new(node_config(self.dir.path().to_owned()))
     }
 
     fn build_node_with_settings(

@@ -598,7 +598,7 @@ impl Worker {
     /// Returns the pod IP that probes and lifecycle hooks connect to.
     fn probe_pod_ip(&self) -> Option<IpAddr> {
         match self.model.host_network() {
-            true => Some(self.kubelet.config.ip),
+            true => Some(self.kubelet.config.ips.primary()),
             false => self
                 .addresses
                 .first()

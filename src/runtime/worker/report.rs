@@ -66,16 +66,13 @@ impl Worker {
             messages: &self.termination_messages,
             sandbox: self.is_set_up(),
             addresses: &self.addresses,
-            host: self.kubelet.config.ip,
+            host_ips: self.kubelet.config.ips,
             failure,
             ended,
             first_seen: self.first_seen,
             now,
         });
 
-        if let Some(address) = self.kubelet.families.node_ips.secondary() {
-            status::add_host_ip(&mut status, &self.model, address);
-        }
         if self.model.may_restart_all() {
             restart_all::set_condition(&mut status, &round, now);
         }

@@ -357,9 +357,9 @@ async fn attach_network(
     model: &PodModel,
     netns: &Path,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    let ports = kubelet.families.normalize_host_ports(model.port_mappings());
+    let ports = kubelet.config.normalize_host_ports(model.port_mappings());
     let assigned = kubelet.network.attach(&model.reference(), netns, &ports).await?;
-    let addresses = kubelet.families.pod_ips(&assigned.ips);
+    let addresses = kubelet.config.pod_ips(&assigned.ips);
 
     if let Some(message) = ports.iter().find_map(|port| host_port_warning(port, &addresses)) {
         kubelet.pod_event(model, EventType::Warning, "HostPortNotForwarded", message);
@@ -445,12 +445,12 @@ async fn write_pod_network_files(
         false => String::new(),
     };
     let mut hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
-    hosts.push_str(&etc_files::host_gateway_lines(model, addresses, kubelet.families.node_ips));
+    hosts.push_str(&etc_files::host_gateway_lines(model, addresses, kubelet.config.ips));
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
 
     let resolver = read_host_resolv_conf(kubelet, model, addresses).await?;
-    let servers = kubelet.families.name_servers(addresses);
+    let servers = kubelet.config.name_servers(addresses);
     let mut resolver = etc_files::pod_resolver(model, &servers, domain, &resolver);
     for warning in resolver.fit_limits() {
         kubelet.pod_event(model, EventType::Warning, "DNSConfigForming", warning);
@@ -500,7 +500,7 @@ async fn read_host_resolv_conf(
         return Ok(resolved);
     }
 
-    let servers = kubelet.families.name_servers(addresses);
+    let servers = kubelet.config.name_servers(addresses);
     Ok(servers.first().map_or(own, |&server| resolver.resolv_conf_with_server(server)))
 }
 

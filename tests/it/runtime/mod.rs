@@ -59,7 +59,7 @@ impl Fixture {
         let tasks = Tasks::new();
         let config = NodeConfig {
             name: self.name.clone(),
-            ip: "127.0.0.1".parse().unwrap(),
+            ips: "127.0.0.1".parse().unwrap(),
             data_dir: self.dir.path().to_owned(),
             cluster_dns: "10.43.0.10".parse().ok(),
             cluster_domain: "cluster.local".into(),

@@ -79,7 +79,7 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let config = NodeConfig {
             name: name.clone(),
-            ip: "127.0.0.1".parse().unwrap(),
+            ips: "127.0.0.1".parse().unwrap(),
             data_dir: dir.path().to_owned(),
             cluster_dns: None,
             cluster_domain: "cluster.local".into(),

@@ -23,6 +23,7 @@ use crate::runtime::engine_outage::was_running;
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::pod::{start_error, user};
+use crate::stdx::net::ip::DualStack;
 use crate::stdx::sort::StableSort;
 
 pub(super) use conditions::{TrueCondition, remove_condition};
@@ -55,8 +56,8 @@ pub struct StatusInputs<'a> {
     pub sandbox: bool,
     /// The pod's IPs.
     pub addresses: &'a [IpAddr],
-    /// The node's IP.
-    pub host: IpAddr,
+    /// The node's IPs.
+    pub host_ips: DualStack<IpAddr>,
     /// The reason and message if the whole pod has failed.
     pub failure: Option<&'a (String, String)>,
     /// Whether all containers have exited and none will restart, regardless of the restart policy.
@@ -74,8 +75,10 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     let mut status = core::PodStatus {
         observed_generation: pod.metadata.generation,
         start_time: old.start_time.clone().or(Some(Time(inputs.first_seen))),
-        host_ip: Some(inputs.host.to_string()),
-        host_ips: Some(vec![core::HostIP { ip: inputs.host.to_string() }]),
+        host_ip: Some(inputs.host_ips.primary().to_string()),
+        host_ips: Some(
+            inputs.host_ips.iter().map(|ip| core::HostIP { ip: ip.to_string() }).collect(),
+        ),
         ..old.clone()
     };
 
@@ -139,21 +142,13 @@ fn container_statuses(
 
 fn set_status_ips(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
     let own: Vec<String> = match inputs.model.host_network() {
-        true => vec![inputs.host.to_string()],
+        true => inputs.host_ips.iter().map(|ip| ip.to_string()).collect(),
         false => inputs.addresses.iter().map(ToString::to_string).collect(),
     };
     // The status retains the pod's IPs after its sandbox is removed.
     if let Some(first) = own.first() {
         status.pod_ip = Some(first.clone());
         status.pod_ips = Some(own.into_iter().map(|ip| core::PodIP { ip }).collect());
-    }
-}
-
-/// Adds the second address of a dual-stack node to the result of [`status`].
-pub(super) fn add_host_ip(status: &mut core::PodStatus, model: &PodModel, address: IpAddr) {
-    status.host_ips.get_or_insert_default().push(core::HostIP { ip: address.to_string() });
-    if model.host_network() {
-        status.pod_ips.get_or_insert_default().push(core::PodIP { ip: address.to_string() });
     }
 }
 

@@ -56,7 +56,7 @@ impl StatusTestCase {
             messages: &BTreeMap::new(),
             sandbox: true,
             addresses: &["10.42.0.2".parse().unwrap()],
-            host: "192.0.2.1".parse().unwrap(),
+            host_ips: "192.0.2.1".parse().unwrap(),
             failure: self.failure.as_ref(),
             ended: self.ended,
             first_seen: timestamp_at(10),
