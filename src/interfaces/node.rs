@@ -30,16 +30,9 @@ pub struct PodRef {
     pub uid: String,
 }
 
-/// The addresses of a pod; the first is `status.podIP`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PodAddresses {
-    /// The pod's IPs in the order of `status.podIPs`. Never empty once the pod's network is set up.
-    pub ips: Vec<IpAddr>,
-}
-
 /// A mapping from a host port to a pod port (`ports[].hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IpPortMapping {
+pub struct PortMapping {
     /// The host address to bind. `None` is all addresses; `0.0.0.0` and `::` are all of one family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
@@ -51,7 +44,7 @@ pub struct IpPortMapping {
     pub pod_port: u16,
 }
 
-impl IpPortMapping {
+impl PortMapping {
     /// Returns the address to bind in `family`, which is the unspecified one for all addresses. Returns
     /// `None` if the mapping is only for the other family.
     pub(crate) fn host_ip_in(&self, family: Family) -> Option<IpAddr> {
@@ -64,7 +57,7 @@ impl IpPortMapping {
 #[async_trait]
 pub trait SandboxNetwork: Send + Sync + 'static {
     /// Connects a pod's network namespace, at the path `netns` (such as `/proc/PID/ns/net`), to the pod
-    /// network.
+    /// network. Returns the pod's IPs, of which there is at least one.
     ///
     /// The call is idempotent, also after a process restart or with the namespace of a recreated sandbox:
     /// it repairs whatever is missing. A pod keeps its addresses as long as its network namespace is the
@@ -73,8 +66,8 @@ pub trait SandboxNetwork: Send + Sync + 'static {
         &self,
         pod: &PodRef,
         netns: &Path,
-        ports: &[IpPortMapping],
-    ) -> anyhow::Result<PodAddresses>;
+        ports: &[PortMapping],
+    ) -> anyhow::Result<Vec<IpAddr>>;
 
     /// Releases all network resources of the pod `uid`. Succeeds if there are none, or if its network
     /// namespace no longer exists.

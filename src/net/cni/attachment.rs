@@ -13,7 +13,7 @@ use super::conflist::sorted_files;
 use super::pin;
 use super::sandbox::Sandbox;
 use super::wiring::Wiring;
-use crate::interfaces::node::{IpPortMapping, PodRef};
+use crate::interfaces::node::{PodRef, PortMapping};
 use crate::net::config::IpStack;
 use crate::net::podnet::ipam::PodLease;
 use crate::net::podnet::links::POD_INTERFACE;
@@ -46,7 +46,7 @@ impl Attachment {
     pub(super) fn new(
         pod: &PodRef,
         netns: &Path,
-        ports: &[IpPortMapping],
+        ports: &[PortMapping],
         chain: Chain,
         capabilities: Value,
     ) -> io::Result<Self> {

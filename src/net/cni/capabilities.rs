@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::conflist::ConfList;
-use crate::interfaces::node::IpPortMapping;
+use crate::interfaces::node::PortMapping;
 use crate::object::Value;
 use crate::object::quantity::Quantity;
 use crate::object::well_known::annotation::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
@@ -37,7 +37,7 @@ pub(super) enum CapabilityError {
 pub(super) fn values(
     list: &ConfList,
     pod: &Pod,
-    ports: &[IpPortMapping],
+    ports: &[PortMapping],
     pod_cidrs: Option<DualStack<IpCidr>>,
 ) -> Result<Value, CapabilityError> {
     let mut values = json!({});
@@ -89,7 +89,7 @@ fn bandwidth(pod: &Pod) -> Result<Value, CapabilityError> {
     Ok(limits)
 }
 
-fn port_mapping(port: &IpPortMapping) -> Value {
+fn port_mapping(port: &PortMapping) -> Value {
     json!({
         "hostPort": port.host_port,
         "containerPort": port.pod_port,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use super::chain::Chain;
 use super::rules::{self, Rules};
 use super::wiring::{self, Unenforceable};
 use super::{pin, plugin};
-use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+use crate::interfaces::node::{PodRef, PortMapping, SandboxNetwork};
 use crate::net::config::NetworkConfig;
 use crate::net::peers::plan::IpPeer;
 use crate::net::podnet::ipam::PodLease;
@@ -177,7 +178,7 @@ impl CniNetwork {
         &self,
         pod: &PodRef,
         netns: &Path,
-        ports: &[IpPortMapping],
+        ports: &[PortMapping],
     ) -> anyhow::Result<Attachment> {
         let chain = self.load_chain().await?;
         if self.may_enforce_policies() {
@@ -341,8 +342,8 @@ impl SandboxNetwork for CniNetwork {
         &self,
         pod: &PodRef,
         netns: &Path,
-        ports: &[IpPortMapping],
-    ) -> anyhow::Result<PodAddresses> {
+        ports: &[PortMapping],
+    ) -> anyhow::Result<Vec<IpAddr>> {
         let turn = self.turn(&pod.uid).await;
 
         let in_use = self.attachment(&pod.uid).filter(|it| it.wiring.is_some());
@@ -364,7 +365,7 @@ impl SandboxNetwork for CniNetwork {
             let netns = File::open(netns)?;
             spawn_blocking(move || registry.attach_resolver(&pod, addresses, netns)).await?;
         }
-        Ok(PodAddresses { ips: attachment.addresses() })
+        Ok(attachment.addresses())
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {

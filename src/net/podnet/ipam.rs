@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::interfaces::node::{IpPortMapping, PodRef};
+use crate::interfaces::node::{PodRef, PortMapping};
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
 
 use super::links::{Link, address_in_name};
@@ -43,12 +43,12 @@ pub(crate) struct PodLease {
     pub(crate) netns: u64,
     /// The pod's host port mappings.
     #[serde(default)]
-    pub(crate) ports: Vec<IpPortMapping>,
+    pub(crate) ports: Vec<PortMapping>,
 }
 
 impl PodLease {
     /// Creates a lease for a pod in the network namespace with inode `netns`.
-    pub(crate) fn new(pod: &PodRef, netns: u64, ports: &[IpPortMapping]) -> Self {
+    pub(crate) fn new(pod: &PodRef, netns: u64, ports: &[PortMapping]) -> Self {
         let PodRef { namespace, name, uid } = pod.clone();
         Self { uid, namespace, name, netns, ports: ports.to_vec() }
     }

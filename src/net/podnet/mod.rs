@@ -38,7 +38,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+use crate::interfaces::node::{PodRef, PortMapping, SandboxNetwork};
 use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily, IpCidr};
@@ -172,7 +172,7 @@ impl Network {
     }
 
     /// Returns the host port mappings of the pods that have an address of `family`, each with that address.
-    pub(crate) fn host_ports_in(&self, family: Family) -> Vec<(IpAddr, IpPortMapping)> {
+    pub(crate) fn host_ports_in(&self, family: Family) -> Vec<(IpAddr, PortMapping)> {
         let all = self.leases.lock();
         let leases = all.iter().filter(|(address, _)| address.family() == family);
         leases
@@ -212,7 +212,7 @@ impl Network {
         &self,
         pod: &PodRef,
         path: &Path,
-        ports: &[IpPortMapping],
+        ports: &[PortMapping],
         subnets: PodSubnets,
     ) -> anyhow::Result<DualStack<IpAddr>> {
         let netns = File::open(path).with_context(|| format!("open {}", path.display()))?;
@@ -361,8 +361,8 @@ impl SandboxNetwork for Network {
         &self,
         pod: &PodRef,
         netns: &Path,
-        ports: &[IpPortMapping],
-    ) -> anyhow::Result<PodAddresses> {
+        ports: &[PortMapping],
+    ) -> anyhow::Result<Vec<IpAddr>> {
         let subnets = self.wait_for_subnets().await?;
 
         let this = self.clone();
@@ -372,7 +372,7 @@ impl SandboxNetwork for Network {
         let addresses =
             spawn_blocking(move || this.attach_blocking(&pod, &netns, &ports, subnets)).await??;
 
-        Ok(PodAddresses { ips: addresses.iter().collect() })
+        Ok(addresses.iter().collect())
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use super::nftables::KernelTable;
 use super::planner::{self, Elements, Frontend, NodeInfo, Protocol, ReservedPorts, ServiceState};
 use super::serving::ServingEndpoints;
 use super::unanswered::PendingRemovals;
-use crate::interfaces::node::IpPortMapping;
+use crate::interfaces::node::PortMapping;
 use crate::net::DNS_SERVER_PORT;
 use crate::net::netlink::{Result, Socket};
 use crate::reconcile::ObjectKey;
@@ -88,9 +88,9 @@ impl FamilyProxy {
     }
 
     /// Holds the free ones among the host ports of stacks, and removes the others from `ports`.
-    pub(super) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, IpPortMapping)>) {
+    pub(super) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, PortMapping)>) {
         let family = self.family();
-        let frontend = |(pod, port): &(IpAddr, IpPortMapping)| {
+        let frontend = |(pod, port): &(IpAddr, PortMapping)| {
             let address = port.host_ip_in(family)?;
             let protocol = Protocol::parse(Some(&port.protocol))?;
             (pod.family() == family).then_some(Frontend { address, protocol, port: port.host_port })
@@ -101,7 +101,7 @@ impl FamilyProxy {
         ports.retain(|port| frontend(port).is_none_or(|found| !in_use.contains(&found)));
     }
 
-    pub(super) fn set_host_ports(&mut self, ports: &[(IpAddr, IpPortMapping)]) {
+    pub(super) fn set_host_ports(&mut self, ports: &[(IpAddr, PortMapping)]) {
         let wanted = planner::host_ports(ports, self.family());
 
         // Host ports are stored under an empty key, which no Service has. It sorts first, so a host port

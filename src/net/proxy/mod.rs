@@ -38,7 +38,7 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 
-use crate::interfaces::node::IpPortMapping;
+use crate::interfaces::node::PortMapping;
 use crate::net::config::{IpStack, NetworkConfig};
 use crate::net::netlink::{Result, Socket};
 use crate::reconcile::ObjectKey;
@@ -149,7 +149,7 @@ impl Proxy {
     }
 
     /// Holds the free ones among the host ports of all stacks' pods, and removes the others from `ports`.
-    pub(crate) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, IpPortMapping)>) {
+    pub(crate) fn claim_host_ports(&mut self, ports: &mut Vec<(IpAddr, PortMapping)>) {
         for proxy in &mut self.families {
             proxy.claim_host_ports(ports);
         }
@@ -172,7 +172,7 @@ impl Proxy {
     }
 
     /// Sets the host ports of all pod addresses. They are applied by the next [`Proxy::sync`].
-    pub(crate) fn set_port_mappings(&mut self, ports: &[(IpAddr, IpPortMapping)]) {
+    pub(crate) fn set_port_mappings(&mut self, ports: &[(IpAddr, PortMapping)]) {
         for proxy in &mut self.families {
             proxy.set_host_ports(ports);
         }

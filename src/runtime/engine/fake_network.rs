@@ -7,7 +7,7 @@ use std::path::Path;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
-use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+use crate::interfaces::node::{PodRef, PortMapping, SandboxNetwork};
 
 /// An in-memory pod network that allocates sequential IPs.
 #[derive(Default)]
@@ -28,12 +28,12 @@ impl SandboxNetwork for FakeNetwork {
         &self,
         pod: &PodRef,
         _netns: &Path,
-        _ports: &[IpPortMapping],
-    ) -> anyhow::Result<PodAddresses> {
+        _ports: &[PortMapping],
+    ) -> anyhow::Result<Vec<IpAddr>> {
         let mut attached = self.attached.lock();
         let next = Ipv4Addr::new(10, 42, 0, attached.len() as u8 + 2);
         let address = *attached.entry(pod.uid.clone()).or_insert(IpAddr::V4(next));
-        Ok(PodAddresses { ips: vec![address] })
+        Ok(vec![address])
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {

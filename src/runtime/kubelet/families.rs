@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::interfaces::node::IpPortMapping;
+use crate::interfaces::node::PortMapping;
 use crate::runtime::NodeConfig;
 use crate::stdx::net::ip::{DualStack, Family, HasFamily};
 
@@ -34,8 +34,8 @@ impl NodeConfig {
     /// earlier releases read and write the network's records.
     pub(in crate::runtime) fn normalize_host_ports(
         &self,
-        mut ports: Vec<IpPortMapping>,
-    ) -> Vec<IpPortMapping> {
+        mut ports: Vec<PortMapping>,
+    ) -> Vec<PortMapping> {
         if self.cluster_families().get(Family::V6).is_none() {
             for port in &mut ports {
                 port.host_ip = port.host_ip.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
@@ -47,7 +47,7 @@ impl NodeConfig {
 
 /// Returns a warning if no connection to a host port can reach a pod with these addresses.
 pub(in crate::runtime) fn host_port_warning(
-    port: &IpPortMapping,
+    port: &PortMapping,
     pod_ips: &[IpAddr],
 ) -> Option<String> {
     let host_ip = port.host_ip?;
@@ -76,9 +76,9 @@ mod tests {
         text.split_whitespace().map(|word| word.parse().unwrap()).collect()
     }
 
-    fn port(host_ip: &str) -> IpPortMapping {
+    fn port(host_ip: &str) -> PortMapping {
         let host_ip = host_ip.parse().ok();
-        IpPortMapping { host_ip, protocol: "TCP".into(), host_port: 80, pod_port: 8080 }
+        PortMapping { host_ip, protocol: "TCP".into(), host_port: 80, pod_port: 8080 }
     }
 
     #[test]

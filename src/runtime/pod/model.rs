@@ -9,7 +9,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
-use crate::interfaces::node::{IpPortMapping, PodRef};
+use crate::interfaces::node::{PodRef, PortMapping};
 use crate::model::predicates::is_terminal;
 use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK, TRIAL};
 use crate::object::container_settings::ContainerSettings;
@@ -126,7 +126,7 @@ impl PodModel {
     }
 
     /// Returns the `hostPort` mappings of all containers except init containers.
-    pub(in crate::runtime) fn port_mappings(&self) -> Vec<IpPortMapping> {
+    pub(in crate::runtime) fn port_mappings(&self) -> Vec<PortMapping> {
         let units = self.units.iter().filter(|unit| unit.kind != ContainerKind::Init);
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
         let mut mappings = Vec::from_iter(ports.filter_map(port_mapping));
@@ -242,11 +242,11 @@ impl PodModel {
 }
 
 /// Returns `None` for a port that is not published on the host.
-fn port_mapping(port: &core::ContainerPort) -> Option<IpPortMapping> {
+fn port_mapping(port: &core::ContainerPort) -> Option<PortMapping> {
     let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
     let host_ip = port.host_ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
 
-    Some(IpPortMapping {
+    Some(PortMapping {
         host_ip: host_ip.map(|ip| ip.to_canonical()),
         protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
         host_port: number(port.host_port?)?,

@@ -108,7 +108,7 @@ impl Placement {
         &self.cgroup_parent
     }
 
-    pub(in crate::runtime) fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
+    fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
         let labels = [
             (CGROUP_PARENT_LABEL, &self.cgroup_parent),
             (RUNTIME_LABEL, &self.runtime),

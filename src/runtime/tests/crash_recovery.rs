@@ -4,7 +4,7 @@
 //! the process counts as crashed, and all its calls hang. Each iteration allows one more step, until the
 //! scenario completes without a crash.
 
-use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::client::fake::FakeServer;
 use crate::client::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WriteOptions,
 };
-use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+use crate::interfaces::node::{PodRef, PortMapping, SandboxNetwork};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::reconcile::{Informers, Object};
@@ -112,8 +112,8 @@ crashing!(ContainerEngine, FakeEngine {
 });
 
 crashing!(SandboxNetwork, FakeNetwork {
-    attach(pod: &PodRef, netns: &std::path::Path, ports: &[IpPortMapping])
-        -> anyhow::Result<PodAddresses>;
+    attach(pod: &PodRef, netns: &std::path::Path, ports: &[PortMapping])
+        -> anyhow::Result<Vec<IpAddr>>;
     detach(uid: &str) -> anyhow::Result<()>;
     list() -> Vec<String>;
 });

@@ -359,7 +359,7 @@ async fn attach_network(
 ) -> anyhow::Result<Vec<IpAddr>> {
     let ports = kubelet.config.normalize_host_ports(model.port_mappings());
     let assigned = kubelet.network.attach(&model.reference(), netns, &ports).await?;
-    let addresses = kubelet.config.pod_ips(&assigned.ips);
+    let addresses = kubelet.config.pod_ips(&assigned);
 
     if let Some(message) = ports.iter().find_map(|port| host_port_warning(port, &addresses)) {
         kubelet.pod_event(model, EventType::Warning, "HostPortNotForwarded", message);
@@ -611,7 +611,7 @@ mod tests {
     use async_trait::async_trait;
 
     use super::*;
-    use crate::interfaces::node::{IpPortMapping, PodAddresses, PodRef, SandboxNetwork};
+    use crate::interfaces::node::{PodRef, PortMapping, SandboxNetwork};
     use crate::runtime::pod::model::tests::pod_model_from_spec;
     use crate::runtime::tests::Fixture;
     use crate::stdx::tasks::Tasks;
@@ -625,8 +625,8 @@ mod tests {
             &self,
             _pod: &PodRef,
             _netns: &Path,
-            _ports: &[IpPortMapping],
-        ) -> anyhow::Result<PodAddresses> {
+            _ports: &[PortMapping],
+        ) -> anyhow::Result<Vec<IpAddr>> {
             anyhow::bail!("the node has no pod CIDR yet")
         }
 

@@ -87,7 +87,7 @@ fn service_is_reachable_by_ip_and_name_and_survives_a_ruleset_flush() {
             let mut addresses = Vec::new();
             for (path, uid) in paths.iter().zip(["pod", "client"]) {
                 let pod = PodRef { uid: uid.into(), ..PodRef::default() };
-                addresses.push(network.pods().attach(&pod, path, &[]).await.unwrap().ips[0]);
+                addresses.push(network.pods().attach(&pod, path, &[]).await.unwrap()[0]);
             }
             let meta = json!({"name": "web", "namespace": "default",
                 "labels": {"kubernetes.io/service-name": "web"}});

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::fake_api::FakeServer;
 use clusterd::client::{DeleteOptions, Target};
-use clusterd::interfaces::node::{IpPortMapping, PodRef, SharedPodNetwork};
+use clusterd::interfaces::node::{PodRef, PortMapping, SharedPodNetwork};
 use clusterd::net::options::{IpvsScheduler, PodNetworkBackend};
 use clusterd::net::{IpStack, Network, NetworkConfig};
 use clusterd::object::{Gvr, Value};
@@ -294,13 +294,13 @@ impl Host {
     }
 
     /// Creates a pod namespace and attaches it with these host ports.
-    pub fn pod(&self, uid: &str, ports: &[IpPortMapping]) -> (Namespace, Ipv4Addr) {
+    pub fn pod(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Ipv4Addr) {
         let space = Namespace::new().unwrap();
         let address = self.attach(&space, uid, ports);
         (space, address)
     }
 
-    pub fn attach(&self, space: &Namespace, uid: &str, ports: &[IpPortMapping]) -> Ipv4Addr {
+    pub fn attach(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Ipv4Addr {
         match self.attach_ips(space, uid, ports)[0] {
             IpAddr::V4(address) => address,
             other => panic!("{other}"),
@@ -308,19 +308,18 @@ impl Host {
     }
 
     /// Like [`Host::pod`], with all of the pod's addresses.
-    pub fn pod_ips(&self, uid: &str, ports: &[IpPortMapping]) -> (Namespace, Vec<IpAddr>) {
+    pub fn pod_ips(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Vec<IpAddr>) {
         let space = Namespace::new().unwrap();
         let addresses = self.attach_ips(&space, uid, ports);
         (space, addresses)
     }
 
-    pub fn attach_ips(&self, space: &Namespace, uid: &str, ports: &[IpPortMapping]) -> Vec<IpAddr> {
+    pub fn attach_ips(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Vec<IpAddr> {
         let network = self.pod_network();
         let (netns, ports) = (space.path.clone(), ports.to_vec());
         let pod = PodRef { uid: uid.to_owned(), ..PodRef::default() };
         let attach = async move { network.attach(&pod, &netns, &ports).await.unwrap() };
-        let addresses = self.runtime.block_on(self.runtime.spawn(attach)).unwrap();
-        addresses.ips
+        self.runtime.block_on(self.runtime.spawn(attach)).unwrap()
     }
 
     pub fn detach(&self, uid: &str) {

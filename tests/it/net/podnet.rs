@@ -62,7 +62,7 @@ impl Host {
         let pod = PodRef { namespace: "default".into(), name: "web".into(), uid: uid.to_owned() };
         // Spawn on the runtime, because the test thread is not in the host's namespace.
         let handle = self.runtime.spawn(async move { network.attach(&pod, &netns, &[]).await });
-        match self.runtime.block_on(handle).unwrap()?.ips[..] {
+        match self.runtime.block_on(handle).unwrap()?[..] {
             [IpAddr::V4(address)] => Ok(address),
             ref other => panic!("{other:?}"),
         }

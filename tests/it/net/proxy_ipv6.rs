@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use clusterd::interfaces::node::IpPortMapping;
+use clusterd::interfaces::node::PortMapping;
 use clusterd::net::options::PodNetworkBackend;
 use clusterd::net::{inventory, uninstall};
 use clusterd::object::Gvr;
@@ -316,7 +316,7 @@ fn host_ports_and_all_ports_are_forwarded() {
     let Some(lan) = lan(Families::V4V6) else { return };
     let mut host = lan.host(1);
     let outside = lan.outsider();
-    let port = IpPortMapping { host_ip: None, protocol: "TCP".into(), host_port: 81, pod_port: 80 };
+    let port = PortMapping { host_ip: None, protocol: "TCP".into(), host_port: 81, pod_port: 80 };
     let (published, _) = host.pod_ips("published", &[port]);
     serve(&published, "[::]:80", "published");
 

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use clusterd::interfaces::node::IpPortMapping;
+use clusterd::interfaces::node::PortMapping;
 use clusterd::net::options::PodNetworkBackend;
 use serde_json::json;
 
@@ -204,9 +204,9 @@ fn traffic_distribution_prefers_the_same_node_or_zone() {
     expect("two");
 }
 
-fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> IpPortMapping {
+fn port(host_ip: Option<[u8; 4]>, protocol: &str) -> PortMapping {
     let host_ip = host_ip.map(std::net::IpAddr::from);
-    IpPortMapping { host_ip, protocol: protocol.to_owned(), host_port: 54_323, pod_port: 8080 }
+    PortMapping { host_ip, protocol: protocol.to_owned(), host_port: 54_323, pod_port: 8080 }
 }
 
 #[test]

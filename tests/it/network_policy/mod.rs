@@ -144,7 +144,7 @@ impl PolicyHosts {
             (PodRef { namespace, name, uid }, space.path.clone(), &self.hosts[host].runtime);
         let attach = runtime.spawn(async move {
             network.prepare(&pod).await.unwrap();
-            network.attach(&pod, &netns, &[]).await.unwrap().ips
+            network.attach(&pod, &netns, &[]).await.unwrap()
         });
         let addresses = runtime.block_on(attach).unwrap();
         let entries: Vec<_> = addresses.iter().map(|address| json!({"ip": address})).collect();

@@ -153,7 +153,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::interfaces::node::IpPortMapping;
+    use crate::interfaces::node::PortMapping;
     use crate::net::proxy::merged::Delta;
     use crate::net::proxy::planner::{NodeInfo, ReservedPorts, ServiceState};
     use crate::object::annotations::ALL_PORTS;
@@ -256,7 +256,7 @@ mod tests {
         for host_ip in [None, Some(NODE)] {
             let mut table = desired_table(json!({}), two_endpoints());
             let port =
-                IpPortMapping { host_ip, protocol: "TCP".into(), host_port: 30080, pod_port: 1 };
+                PortMapping { host_ip, protocol: "TCP".into(), host_port: 30080, pod_port: 1 };
             let elements = planner::host_ports(&[([10, 42, 0, 9].into(), port)], Family::V4);
             table.set(ObjectKey::new("", ""), elements, &mut Delta::new());
             assert_eq!(describe(&table, "192.168.7.1:30080"), None);

@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
-use crate::interfaces::node::IpPortMapping;
+use crate::interfaces::node::PortMapping;
 use crate::model::floating::RESERVED_ANNOTATION;
 use crate::model::ownership::{Record, services};
 use crate::net::DNS_PORT;
@@ -382,7 +382,7 @@ fn source_ranges(spec: &ServiceSpec, family: Family) -> Vec<IpCidr> {
 }
 
 /// Returns the nftables set elements for host ports, each like a Service port with one endpoint.
-pub(crate) fn host_ports(ports: &[(IpAddr, IpPortMapping)], family: Family) -> Elements {
+pub(crate) fn host_ports(ports: &[(IpAddr, PortMapping)], family: Family) -> Elements {
     let mut elements = Elements::new();
     for (pod, port) in ports.iter().filter(|(pod, _)| pod.family() == family) {
         let Some(protocol) = Protocol::parse(Some(&port.protocol)) else { continue };

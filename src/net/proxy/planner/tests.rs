@@ -268,7 +268,7 @@ fn external_ips_cannot_claim_reserved_node_ports() {
 
 #[test]
 fn host_port_is_a_frontend_with_one_endpoint() {
-    let port = |host_ip: Option<IpAddr>| IpPortMapping {
+    let port = |host_ip: Option<IpAddr>| PortMapping {
         host_ip,
         protocol: "UDP".to_owned(),
         host_port: 53,
@@ -383,10 +383,10 @@ fn a_nodes_ipv6_address_is_reserved_in_any_spelling() {
 
 #[test]
 fn a_host_ip_limits_a_host_port_to_its_family() {
-    let mut ports: Vec<(IpAddr, IpPortMapping)> = Vec::new();
+    let mut ports: Vec<(IpAddr, PortMapping)> = Vec::new();
     for (host_port, host_ip) in [(1, ""), (2, "0.0.0.0"), (3, "::"), (4, "fd00:7::1")] {
         let host_ip = host_ip.parse().ok();
-        let port = IpPortMapping { host_ip, protocol: "TCP".into(), host_port, pod_port: 80 };
+        let port = PortMapping { host_ip, protocol: "TCP".into(), host_port, pod_port: 80 };
         ports.extend(["10.42.0.2", "fd00:42::2"].map(|pod| (pod.parse().unwrap(), port.clone())));
     }
 
