@@ -78,9 +78,6 @@ pub struct Kind {
     pub storage_version: Gvk,
     /// The kind-specific defaulting, validation and columns.
     pub strategy: Arc<dyn Strategy>,
-    /// If set, a warning for clients that objects of this kind have no effect, because their controller
-    /// is not implemented.
-    pub inert: Option<&'static str>,
 }
 
 impl Kind {

@@ -75,7 +75,6 @@ pub(super) fn kinds_for_versions(
             storage: (names.plural.clone(), group.clone()),
             storage_version: Gvk::new(group, storage, &names.kind),
             strategy: Arc::new(version),
-            inert: None,
         })
     };
     versions.iter().map(kind).collect()

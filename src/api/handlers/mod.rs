@@ -33,7 +33,6 @@ use http::{HeaderValue, StatusCode};
 
 use super::audit;
 use super::body::{self, Body, Reply};
-use super::kind::Kind;
 use super::negotiate::{self, Format, NegotiatedFormat, OBJECT_FORMATS};
 use super::query::Query;
 use super::state::Call;
@@ -332,12 +331,5 @@ pub fn add_warnings(reply: &mut Reply, warnings: &[String]) {
         if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
             reply.headers_mut().append(http::header::WARNING, value);
         }
-    }
-}
-
-/// Warns the client if objects of this kind have no effect, because their controller is not implemented.
-pub fn warn_inert(call: &Call, kind: &Kind) {
-    if let Some(reason) = kind.inert {
-        call.warn(format!("{}: {reason}", kind.gvr().group_resource()));
     }
 }

@@ -147,7 +147,6 @@ impl BuiltInKindRow {
             storage: (self.resource.to_owned(), self.storage.0.to_owned()),
             storage_version: Gvk::new(self.storage.0, self.storage.1, kind),
             strategy: (self.strategy)(),
-            inert: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::admit::Admission;
-use super::{convert, prepare, warn_inert};
+use super::{convert, prepare};
 use crate::api::admission::Operation;
 use crate::api::metadata;
 use crate::api::object_store::{self, Change, Outcome, StoreView};
@@ -78,7 +78,6 @@ pub(super) async fn create(
     track: Track<'_>,
 ) -> Result<Written> {
     gate::check_kind(call, &object)?;
-    warn_inert(call, &call.kind);
     if let Some(version) = call.kind.crd_version() {
         version.check_writable(call, true)?;
     }
@@ -364,9 +363,6 @@ pub(super) async fn update(
 ) -> Result<Written> {
     let name = call.attributes.name.as_str();
     let key = call.key(name);
-    if call.attributes.subresource.is_empty() {
-        warn_inert(call, &call.kind);
-    }
 
     let mut entry = call.api.data.cached().get(&key);
     if entry.is_none() {
