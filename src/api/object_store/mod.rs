@@ -35,17 +35,14 @@ pub struct ObjectStore {
     store: Store,
 }
 
-/// A snapshot of the store at one revision, for strategies and plugins.
-pub(crate) struct StoreView(pub View);
-
-impl Lookup for StoreView {
+impl Lookup for View {
     fn get(&self, key: &[u8]) -> Option<(Bytes, u64)> {
-        self.0.get(key).map(|entry| (entry.value.clone(), entry.mod_revision))
+        View::get(self, key).map(|entry| (entry.value.clone(), entry.mod_revision))
     }
 
     fn scan(&self, prefix: &[u8], each: &mut dyn FnMut(&Bytes, &Bytes) -> bool) {
         let range = KeyRange::prefix(prefix.to_vec());
-        for entry in self.0.range(&range, None) {
+        for entry in self.range(&range, None) {
             if !each(&entry.key, &entry.value) {
                 return;
             }

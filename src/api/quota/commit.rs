@@ -10,7 +10,7 @@ use std::pin::pin;
 use tokio::sync::Mutex;
 
 use super::Write;
-use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
+use crate::api::object_store::{Change, ObjectStore, Outcome};
 use crate::api::pacer;
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
@@ -56,7 +56,7 @@ impl Write<'_> {
                 break;
             }
 
-            let mut companions = self.companions(&StoreView(view))?;
+            let mut companions = self.companions(&view)?;
             companions.extend_from_slice(&change.companions);
             match data.commit(Change { companions, ..change }).await? {
                 Outcome::Taken => {}

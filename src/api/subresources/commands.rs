@@ -8,10 +8,10 @@ use http::header::SEC_WEBSOCKET_PROTOCOL;
 
 use crate::api::authorize::authorize;
 use crate::api::context::Attributes;
-use crate::api::object_store::{self, StoreView};
+use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
-use crate::api::storage::{self, Lookup as _};
+use crate::api::storage;
 use crate::object::container_commands::{ARCHIVE, DETACH, PRIVILEGED, PROTOCOL, USER, WORKING_DIR};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, pod_security};
@@ -101,11 +101,11 @@ impl Options {
 
 async fn read_namespace(call: &Call) -> Result<Value> {
     let name = &call.attributes.namespace;
-    let view = StoreView(call.api.data.fresh().await?);
-    let (stored, _) = view
+    let view = call.api.data.fresh().await?;
+    let entry = view
         .get(&storage::key("namespaces", "", "", name))
         .ok_or_else(|| Status::unavailable(format!("the namespace {name} is gone")))?;
-    object_store::decode(&stored)
+    object_store::decode(&entry.value)
 }
 
 #[cfg(test)]

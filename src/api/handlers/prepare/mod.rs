@@ -8,7 +8,6 @@ use std::collections::HashSet;
 
 use crate::api::kind::Kind;
 use crate::api::network_settings::{self, NetworkSettings};
-use crate::api::object_store::StoreView;
 use crate::api::resources::address_warnings;
 use crate::api::state::Call;
 use crate::api::{custom, metadata};
@@ -110,7 +109,7 @@ pub(super) fn report_warnings(call: &Call, new: &Value, old: Option<&Value>) {
     }
 
     if call.attributes.subresource.is_empty() {
-        let settings = || NetworkSettings::read(&StoreView(call.api.data.cached()));
+        let settings = || NetworkSettings::read(&call.api.data.cached());
         for text in network_settings::warnings(&call.kind.gvk, new, &settings) {
             call.warn(text);
         }

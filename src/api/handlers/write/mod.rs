@@ -17,17 +17,17 @@ use super::admit::Admission;
 use super::{convert, prepare};
 use crate::api::admission::Operation;
 use crate::api::metadata;
-use crate::api::object_store::{self, Change, Outcome, StoreView};
+use crate::api::object_store::{self, Change, Outcome};
 use crate::api::quota;
 use crate::api::state::Call;
-use crate::api::storage::{self, Companion, CompanionChange, Lookup};
+use crate::api::storage::{self, Companion, CompanionChange};
 use crate::client::WriteOptions;
 use crate::object::status::{FieldError, Result, Status};
 use crate::object::well_known::MANAGED_FIELDS;
 use crate::object::{Value, meta};
 use crate::stdx::ids;
 use crate::stdx::limits::PATCH_ATTEMPTS_MAX;
-use crate::store::Entry;
+use crate::store::{Entry, View};
 
 /// The maximum number of names to try for one `generateName` (upstream's
 /// `maxNameGenerationCreateAttempts`).
@@ -156,7 +156,6 @@ async fn try_create_once(
 
         let view = call.api.data.cached();
         let write = call.write();
-        let view = StoreView(view);
         let mut companions = kind.strategy.companions(&write, Some(&mut attempt), None, &view)?;
         companions.extend(namespace_precondition(call, &view));
 
@@ -168,7 +167,7 @@ async fn try_create_once(
         companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
 
         if options.dry_run {
-            if let Some(entry) = view.0.get(&key) {
+            if let Some(entry) = view.get(&key) {
                 return Err(already_exists_error(call, &name, &entry));
             }
             let result = convert::dry_run_result(call, attempt).await?;
@@ -268,10 +267,10 @@ fn prepare_new_object(call: &Call, object: &mut Value) -> Result<()> {
 /// Returns a transaction precondition that the new object's Namespace is unchanged since `snapshot`. The
 /// NamespaceLifecycle check alone is not enough: the Namespace may be deleted after it, or by a write
 /// that this master has not applied yet.
-fn namespace_precondition(call: &Call, snapshot: &StoreView) -> Option<Companion> {
+fn namespace_precondition(call: &Call, snapshot: &View) -> Option<Companion> {
     call.kind.namespaced.then(|| {
         let key = storage::key("namespaces", "", "", &call.attributes.namespace);
-        let expected = snapshot.get(&key).map_or(0, |(_, revision)| revision);
+        let expected = snapshot.get(&key).map_or(0, |entry| entry.mod_revision);
         Companion { key, expected, change: CompanionChange::Keep }
     })
 }
@@ -499,7 +498,7 @@ async fn plan_update(
     prepare::update(call, &mut new, &old);
 
     let write = call.write();
-    let view = StoreView(call.api.data.cached());
+    let view = call.api.data.cached();
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
 
     reject_invalid(call, name, &prepare::validate_update(call, &new, &old))?;
@@ -576,7 +575,7 @@ async fn remove_finalized(
 
 /// Removes an object and releases its allocations and quota.
 pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Result<Outcome> {
-    let view = StoreView(call.api.data.cached());
+    let view = call.api.data.cached();
     let mut companions = call.kind.strategy.companions(&call.write(), None, Some(old), &view)?;
     companions.extend(quota_write_for(call, key, None, Some(old)).companions(&view)?);
 
