@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clusterd::object::Value;
 use clusterd::scheduler::cluster::Cluster;
-use clusterd::scheduler::cycle::{Decision, schedule};
+use clusterd::scheduler::cycle::{Decision, Rules, schedule};
 use clusterd::scheduler::framework::Plugin;
 use clusterd::scheduler::plugins;
 use clusterd::scheduler::pod::PodInfo;
@@ -48,7 +48,7 @@ impl Scheduler {
         let pod = Arc::new(PodInfo::new(pod));
         let node = loop {
             self.cycles += 1;
-            match schedule(&pod, &mut self.cluster, &self.plugins, self.cycles) {
+            match schedule(&pod, &mut self.cluster, &Rules::new(&self.plugins), self.cycles) {
                 Decision::Bind(node) => break Some(node),
                 Decision::Unschedulable(why) if why.victims.is_empty() => break None,
                 Decision::Unschedulable(why) => {

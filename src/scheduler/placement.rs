@@ -7,7 +7,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use super::advice::Advice;
 use super::cluster::Cluster;
-use super::cycle::{Decision, Nomination, Rules, Unschedulable, schedule_with};
+use super::cycle::{Decision, Nomination, Rules, Unschedulable, schedule};
 use super::devices;
 use super::devices::claims::ClaimChoice;
 use super::devices::filter::{PodDevices, may_need_devices};
@@ -70,7 +70,7 @@ impl Scheduler {
         let profile = self.profiles.of(pod);
         let rules = Rules { advice, ..profile.rules() };
         if !state.devices.is_needed_by(pod) {
-            return schedule_with(pod, cluster, &rules, tie_break).into();
+            return schedule(pod, cluster, &rules, tie_break).into();
         }
 
         let namespace = pod.pod.namespace();
@@ -83,7 +83,7 @@ impl Scheduler {
         let decision = run_in_place(|| match devices.pre_filter(timeout) {
             Ok(()) => {
                 let rules = Rules { devices: Some(&devices), ..rules };
-                schedule_with(pod, cluster, &rules, tie_break)
+                schedule(pod, cluster, &rules, tie_break)
             }
             Err(error) => rejection(cluster, &error),
         });

@@ -48,7 +48,7 @@ impl Profile {
     }
 
     pub(super) fn rules(&self) -> Rules<'_> {
-        Rules { plugins: &self.plugins, settings: self.config.cycle, devices: None, advice: None }
+        Rules { settings: self.config.cycle, ..Rules::new(&self.plugins) }
     }
 
     pub(super) fn is_gated(&self, pod: &PodInfo) -> bool {

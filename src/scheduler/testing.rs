@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::config::SchedulerConfig;
-use super::cycle::{Decision, Unschedulable, schedule};
+use super::cycle::{Decision, Rules, Unschedulable, schedule};
 use super::framework::Plugin;
 use super::plugins;
 use super::pod::PodInfo;
@@ -172,7 +172,7 @@ impl SchedulerFixture {
 
     /// Runs one scheduling cycle.
     pub(crate) fn run_cycle(&mut self, pod: &Arc<PodInfo>, tie_break: u64) -> Decision {
-        schedule(pod, &mut self.cluster, &self.plugins, tie_break)
+        schedule(pod, &mut self.cluster, &Rules::new(&self.plugins), tie_break)
     }
 
     /// Returns the node that wins for every tie-break, or "" if there is a tie.

@@ -60,17 +60,7 @@ pub struct Http {
 impl Http {
     /// Creates a client. It connects on the first request.
     pub fn new(access: &Access, user_agent: &str, tasks: Tasks) -> anyhow::Result<Self> {
-        Self::with_warnings(access, user_agent, tasks, None)
-    }
-
-    /// Like [`Self::new`], but calls `on_warning` for each `Warning` header in a response.
-    pub(crate) fn with_warnings(
-        access: &Access,
-        user_agent: &str,
-        tasks: Tasks,
-        on_warning: Option<fn(&str)>,
-    ) -> anyhow::Result<Self> {
-        Self::with_roots(access, trusted_roots(access)?, user_agent, tasks, on_warning)
+        Self::with_roots(access, trusted_roots(access)?, user_agent, tasks, None)
     }
 
     /// Creates the API client of a CLI command, which refreshes its credentials from `source`. As in

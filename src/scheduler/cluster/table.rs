@@ -307,10 +307,6 @@ impl NodeTable {
     }
 
     /// Adds a bound or assumed pod that is not in the node table yet. Returns the index of its node.
-    pub fn add_pod(&mut self, info: Arc<PodInfo>, node: &str) -> usize {
-        self.insert_pod(AssignedPod::new(info), node)
-    }
-
     pub(super) fn insert_pod(&mut self, pod: AssignedPod, node: &str) -> usize {
         let row = self.node_row_index(node);
         self.adjust_requested(row, &pod.info, 1);
@@ -478,7 +474,7 @@ mod tests {
             {"name": "b", "ephemeral": {}}, {"name": "c", "emptyDir": {}}]});
         let replica = |at: usize| pod(&at.to_string(), "1", spec.clone());
         for at in 0..500 {
-            table.add_pod(replica(at), "a");
+            table.insert_pod(AssignedPod::new(replica(at)), "a");
         }
         let old = Arc::downgrade(table.pod("499").unwrap());
         table.replace_pod(AssignedPod::new(replica(499)));

@@ -84,14 +84,19 @@ impl Default for CycleSettings {
 
 /// Everything that filters and scores the nodes in one cycle.
 #[derive(Clone, Copy)]
-pub(super) struct Rules<'a> {
+pub struct Rules<'a> {
     pub(super) plugins: &'a [Box<dyn Plugin>],
     pub(super) settings: CycleSettings,
     pub(super) devices: Option<&'a dyn DeviceFilter>,
     pub(super) advice: Option<&'a Advice>,
 }
 
-impl Rules<'_> {
+impl<'a> Rules<'a> {
+    /// Returns the rules for `plugins` with the default settings, and without devices or extenders.
+    pub fn new(plugins: &'a [Box<dyn Plugin>]) -> Self {
+        Self { plugins, settings: CycleSettings::default(), devices: None, advice: None }
+    }
+
     /// Whether a sample might miss the only node that an extender accepts, or the one with the best devices.
     fn needs_all_nodes(&self) -> bool {
         self.advice.is_some() || self.devices.is_some_and(|devices| devices.has_preferences())
@@ -100,16 +105,6 @@ impl Rules<'_> {
 
 /// Finds a node for `pod`.
 pub fn schedule(
-    pod: &Arc<PodInfo>,
-    cluster: &mut Cluster,
-    plugins: &[Box<dyn Plugin>],
-    tie_break: u64,
-) -> Decision {
-    let rules = Rules { plugins, settings: CycleSettings::default(), devices: None, advice: None };
-    schedule_with(pod, cluster, &rules, tie_break)
-}
-
-pub(super) fn schedule_with(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
     rules: &Rules<'_>,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::config::SchedulerConfig;
-use super::cycle::{Decision, schedule_with};
+use super::cycle::{Decision, schedule};
 use super::pod::PodInfo;
 use super::run::{self, Context, Scheduler, SchedulerSlot};
 use crate::client::SharedClient;
@@ -182,7 +182,7 @@ impl Scheduler {
         cluster.table.find(&bound.node_name)?;
 
         cluster.remove_pod(&replacement.uid);
-        let decision = schedule_with(replacement, cluster, &profile.rules(), tie_break);
+        let decision = schedule(replacement, cluster, &profile.rules(), tie_break);
         cluster.add_bound_pod(&bound);
 
         match decision {
