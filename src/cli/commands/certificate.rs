@@ -1,6 +1,5 @@
 //! `clusterd certificate`: checks and rotates this machine's certificates, and replaces the CAs.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::host::{self, Role};
-use super::output::Output;
+use super::output::{Output, align_columns};
 use super::rotate_ca::{self, RotateCaOptions};
 use crate::api::masters::files::STORE;
 use crate::certificates::Identity;
@@ -235,8 +234,7 @@ fn days_left(report: &CertificateReport) -> Option<i64> {
 }
 
 fn to_table(reports: &[CertificateReport]) -> anyhow::Result<String> {
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "NAME\tSUBJECT\tEXPIRES\tDAYS\tSTATUS")?;
+    let mut lines = vec!["NAME\tSUBJECT\tEXPIRES\tDAYS\tSTATUS".to_owned()];
     for report in reports {
         let cells = [
             report.subject.clone(),
@@ -244,9 +242,9 @@ fn to_table(reports: &[CertificateReport]) -> anyhow::Result<String> {
             days_left(report).map(|days| days.to_string()),
         ];
         let cells = cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).join("\t");
-        writeln!(table, "{}\t{cells}\t{}", report.name, report.condition.as_str())?;
+        lines.push(format!("{}\t{cells}\t{}", report.name, report.condition.as_str()));
     }
-    Ok(String::from_utf8(table.into_inner()?)?)
+    align_columns(&lines)
 }
 
 fn to_json(reports: &[CertificateReport]) -> Vec<Value> {

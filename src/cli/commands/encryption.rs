@@ -1,14 +1,12 @@
 //! `clusterd encryption`: shows and rotates the masters' encryption keys.
 
-use std::io::Write;
-
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::{Method, Request};
 use http_body_util::Full;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::{Output, align_columns};
 use crate::cli::ctl::GlobalFlags;
 use crate::cluster::membership::encryption::{MasterEncryptionStatus, PATH};
 use crate::object::Value;
@@ -49,18 +47,17 @@ pub async fn run(options: Command) -> anyhow::Result<i32> {
 fn format_status_table(response: &Value) -> anyhow::Result<String> {
     let masters: Vec<MasterEncryptionStatus> = serde_json::from_value(response["masters"].clone())?;
 
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "MASTER\tKEY\tSINCE\tSTATE")?;
+    let mut lines = vec!["MASTER\tKEY\tSINCE\tSTATE".to_owned()];
     for report in masters {
         let state = match (response["order"] == *report.request_id, report.settled) {
             (false, _) => "has to rotate",
             (true, false) => "writes older rows anew",
             (true, true) => "all data under this key",
         };
-        writeln!(table, "{}\t{}\t{}\t{state}", report.name, report.key, report.since)?;
+        lines.push(format!("{}\t{}\t{}\t{state}", report.name, report.key, report.since));
     }
 
-    Ok(String::from_utf8(table.into_inner()?)?)
+    align_columns(&lines)
 }
 
 fn to_json(response: &Value) -> anyhow::Result<Value> {

@@ -1,6 +1,5 @@
 //! `clusterd member`: lists, promotes and removes masters, and recovers from quorum loss.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -10,7 +9,7 @@ use http::{Method, Request, header};
 use http_body_util::Full;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::{Output, align_columns};
 use crate::api::masters::files::{self, STORE};
 use crate::cli::ctl::GlobalFlags;
 use crate::cluster::membership::endpoints::members::MEMBERS;
@@ -241,8 +240,7 @@ fn version_json(response: &Value) -> Value {
 
 /// Formats the member list.
 fn format_member_table(response: &Value) -> anyhow::Result<String> {
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "NAME\tID\tROLE\tSTATE\tBEHIND\tCOPY\tURL")?;
+    let mut lines = vec!["NAME\tID\tROLE\tSTATE\tBEHIND\tCOPY\tURL".to_owned()];
 
     for member in response["members"].as_array().into_iter().flatten() {
         let text = |name: &str| meta::text(member, &[name]);
@@ -265,29 +263,29 @@ fn format_member_table(response: &Value) -> anyhow::Result<String> {
         let role = text("role");
         let url = text("url");
         let name = if name.is_empty() { "-" } else { name };
-        writeln!(table, "{name}\t{id}\t{role}\t{state}\t{behind}\t{copy}\t{url}")?;
+        lines.push(format!("{name}\t{id}\t{role}\t{state}\t{behind}\t{copy}\t{url}"));
     }
 
-    Ok(String::from_utf8(table.into_inner()?)?)
+    align_columns(&lines)
 }
 
 /// Formats the cluster version and the version that each master supports.
 fn version_table(response: &Value) -> anyhow::Result<String> {
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "Cluster version: {}\nNAME\tID\tSUPPORTS", response["clusterVersion"])?;
+    let mut lines =
+        vec![format!("Cluster version: {}\nNAME\tID\tSUPPORTS", response["clusterVersion"])];
 
     for member in response["members"].as_array().into_iter().flatten() {
         let name = meta::text(member, &["name"]);
         let id = meta::text(member, &["id"]);
         let supports = member["supports"].as_u64().map(|version| version.to_string());
-        writeln!(table, "{name}\t{id}\t{}", supports.as_deref().unwrap_or("unknown"))?;
+        lines.push(format!("{name}\t{id}\t{}", supports.as_deref().unwrap_or("unknown")));
     }
 
     if response["snapshot"].is_object() {
         let [master, path] = ["master", "path"].map(|key| meta::text(response, &["snapshot", key]));
-        writeln!(table, "The state before the version was raised is in {path} on {master}.")?;
+        lines.push(format!("The state before the version was raised is in {path} on {master}."));
     }
-    Ok(String::from_utf8(table.into_inner()?)?)
+    align_columns(&lines)
 }
 
 #[cfg(test)]

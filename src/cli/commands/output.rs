@@ -39,3 +39,10 @@ impl Output {
         }
     }
 }
+
+/// Joins `lines` to a table, in which the cells that tabs separate are aligned.
+pub(super) fn align_columns(lines: &[String]) -> anyhow::Result<String> {
+    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
+    lines.iter().try_for_each(|line| writeln!(table, "{line}"))?;
+    Ok(String::from_utf8(table.into_inner()?)?)
+}

@@ -1,6 +1,5 @@
 //! `clusterd token`: creates, lists, deletes and rotates join tokens.
 
-use std::io::Write;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -9,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::{Output, align_columns};
 use crate::api::kind::human_duration;
 use crate::certificates::ca_hash::ca_cert_hash;
 use crate::cli::ctl::GlobalFlags;
@@ -148,20 +147,17 @@ impl TokenClient {
             ListOptions { field_selector: format!("type={SECRET_TYPE}"), ..ListOptions::default() };
         let list = self.http.list(&Target::all(&secrets(), NAMESPACE), &options).await?;
 
-        let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-        writeln!(table, "ID\tTTL\tEXPIRES\tUSAGES\tDESCRIPTION")?;
+        let mut lines = vec!["ID\tTTL\tEXPIRES\tUSAGES\tDESCRIPTION".to_owned()];
 
         let now = Timestamp::now();
         let mut tokens = Vec::new();
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item)?;
-            writeln!(table, "{}", format_token_row(&secret, now))?;
+            lines.push(format_token_row(&secret, now));
             tokens.push(to_json(&secret, now));
         }
 
-        Ok(self
-            .output
-            .print(&String::from_utf8(table.into_inner()?)?, &json!({"tokens": tokens}))?)
+        Ok(self.output.print(&align_columns(&lines)?, &json!({"tokens": tokens}))?)
     }
 
     /// Deletes join tokens. Stops at the first error, after printing the tokens already deleted.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::io::Write;
 use std::path::Path;
 
 use serde_json::json;
 
 use crate::api::masters::ca_rotation::{Outcome, Rotation};
 use crate::certificates::replacement::Stage;
+use crate::cli::commands::output::align_columns;
 use crate::cluster::ca_rotation::endpoint::Overview;
 use crate::cluster::ca_rotation::hosts::Host;
 use crate::object::Value;
@@ -218,8 +218,7 @@ fn left_behind(rotation: &Rotation, hosts: &[Host]) -> String {
 pub(super) fn status(overview: &Overview) -> anyhow::Result<String> {
     let rotation = overview.rotation.clone().unwrap_or_default();
 
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "HOST\tROLE\tCONFIRMED\tSTATE")?;
+    let mut lines = vec!["HOST\tROLE\tCONFIRMED\tSTATE".to_owned()];
     for host in &overview.hosts {
         let confirmed = host.report.confirmed.map_or("-", Stage::as_str);
         let state = match &host.report.error {
@@ -228,10 +227,10 @@ pub(super) fn status(overview: &Overview) -> anyhow::Result<String> {
             Some(error) => printable(error),
             None => "ok".to_owned(),
         };
-        writeln!(table, "{}\t{}\t{confirmed}\t{state}", host.name, role(host))?;
+        lines.push(format!("{}\t{}\t{confirmed}\t{state}", host.name, role(host)));
     }
 
-    let table = String::from_utf8(table.into_inner()?)?;
+    let table = align_columns(&lines)?;
     let consequences = consequences(overview, &BTreeSet::new());
     Ok(format!("{}\n{}\n{table}\n{consequences}", Progress::of(overview), notes(&rotation)))
 }

@@ -18,7 +18,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::output::Output;
+use super::output::{Output, align_columns};
 use super::recovery_kit;
 use crate::api::kind::human_duration;
 use crate::api::masters::files::SETTINGS;
@@ -297,14 +297,13 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     }
 
     let now = jiff::Timestamp::now().as_second();
-    let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
-    writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
+    let mut lines = vec!["NAME\tREVISION\tSIZE\tAGE".to_owned()];
     let mut snapshots = Vec::new();
     let mut stored = storage.list().await?;
     stored.sort_unstable_by_key(|(name, _)| (name.taken_at, name.revision));
     for (name, size) in stored {
         let age = human_duration(now - name.taken_at.as_second());
-        writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, format_size(size))?;
+        lines.push(format!("{name}\t{}\t{}\t{age}", name.revision, format_size(size)));
         snapshots.push(entry_json(&name, size));
     }
 
@@ -312,7 +311,7 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     if let Some(file) = passphrase {
         json["generatedPassphraseFile"] = file.into();
     }
-    Ok(output.print(&String::from_utf8(table.into_inner()?)?, &json)?)
+    Ok(output.print(&align_columns(&lines)?, &json)?)
 }
 
 fn entry_json(name: &Name, size: u64) -> Value {
