@@ -119,7 +119,7 @@ pub(crate) use watcher::Watcher;
 use encoding::command;
 use proposal::{Proposal, TxnWaiter};
 use raft::RaftThreadInput;
-use raft::wire::PeerMessage;
+use raft::wire::{MessageError, PeerMessage};
 use shared::SharedStoreState;
 use state::machine::{self, State};
 use txn::InvalidTxn;
@@ -373,9 +373,14 @@ impl Store {
     /// Delivers a message sent by a peer's [`Transport`]. `from` is the authenticated id of the peer.
     /// Rejects a message from another cluster, for another member, or with a different sender id.
     pub fn deliver(&self, from: u64, message: &[u8]) -> Result<(), Error> {
+        Ok(self.receive_peer_message(from, message)?)
+    }
+
+    /// Like [`Self::deliver`], with an error that distinguishes the reasons for a rejection.
+    fn receive_peer_message(&self, from: u64, message: &[u8]) -> Result<(), MessageError> {
         let wire =
             PeerMessage::decode(message, self.shared.cluster_tag, (from, self.shared.member))?;
-        self.inputs.send(RaftThreadInput::Message(from, wire)).map_err(|_| Error::Closed)
+        self.inputs.send(RaftThreadInput::Message(from, wire)).map_err(|_| Error::Closed.into())
     }
 
     /// Reports that another member's process has exited while its host is still reachable. If it was the
