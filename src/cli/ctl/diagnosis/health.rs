@@ -57,6 +57,10 @@ fn describe(overview: &Overview, application: &Application) -> String {
     let name = &application.name;
     match application.problems.first().and_then(|first| overview.report.findings.get(*first)) {
         Some(cause) => line(2, &format!("{name} {health}: {}", text::title(cause))),
+        None if application.health == Health::Unknown => {
+            let gaps = overview.report.not_checked.iter().map(|gap| line(4, gap));
+            line(2, &format!("{name} {health}.")) + &String::from_iter(gaps)
+        }
         None => line(2, &format!("{name} {health}.")),
     }
 }
@@ -100,5 +104,14 @@ mod tests {
             "  shop is broken: It is down.\n  blog could not be fully checked.\n  \
              wiki could not be fully checked.\n"
         );
+    }
+
+    #[test]
+    fn an_unknown_health_names_what_was_not_checked() {
+        let response = json!({"notChecked": ["Node b"], "applications": [{"name": "wiki"}]});
+        let overview = Overview::deserialize(&response).unwrap();
+
+        let text = describe(&overview, &overview.applications[0]);
+        assert_eq!(text, "  wiki could not be fully checked.\n    Node b\n");
     }
 }

@@ -229,7 +229,8 @@ pub async fn from_files<'s>(
     let objects = manifests::read(files).await?;
     let kinds: Vec<Kind> =
         objects.iter().flat_map(|(_, object)| pending_crds::kinds_defined_by_crd(object)).collect();
-    if !kinds.is_empty() {
+    // Here, so that a server that does not answer is not reported below as a kind that is missing.
+    if !objects.is_empty() {
         session.discover_with_extra_kinds(kinds).await?;
     }
 
