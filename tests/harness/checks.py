@@ -24,12 +24,15 @@ def step(text: str) -> None:
 
 
 def eventually(check: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
-    """Repeats a check until it raises nothing. After the deadline, its error is passed on."""
+    """Repeats a check until it raises nothing. After the deadline, its error is passed on.
+
+    A missing file counts as a failed check, because a process may end while the check reads it in /proc.
+    """
     deadline = time.monotonic() + seconds
     while True:
         try:
             check()
-        except CheckFailed:
+        except (CheckFailed, OSError):
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.5)
