@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::model::stack::git_calls::Built;
 use crate::stdx::ids;
 
 /// The prefix of the masters' API. Its parameter `namespace` is empty for all namespaces.
@@ -141,6 +142,9 @@ pub(crate) trait PushedImages: Send + Sync + 'static {
     async fn usable_in(&self, namespace: &str) -> crate::object::status::Result<Vec<SharedImage>>;
 
     async fn remove(&self, namespace: &str, name: &str) -> crate::object::status::Result<()>;
+
+    /// Pushes an image that a node has built.
+    async fn adopt(&self, namespace: &str, built: &Built) -> crate::object::status::Result<()>;
 }
 
 /// A short hash that identifies a revision of a workload, or a pod that belongs to none.

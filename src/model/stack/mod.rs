@@ -8,12 +8,15 @@
 //! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
+//! | [`git_address`], [`git_calls`] | a Git repository, and what the controller asks a node about it |
 //! | [`one_off`] | the pods of `stack run` and of scheduled commands |
 //! | [`schedule`] | services that run on a schedule |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
 pub(crate) mod claims;
 pub(crate) mod data;
+pub(crate) mod git_address;
+pub(crate) mod git_calls;
 pub(crate) mod images;
 pub(crate) mod kind;
 pub(crate) mod node_calls;

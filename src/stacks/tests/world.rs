@@ -347,6 +347,10 @@ impl NodeDirectory for Node {
 
 #[async_trait]
 impl PushedImages for Node {
+    async fn adopt(&self, _: &str, _: &crate::model::stack::git_calls::Built) -> Result<()> {
+        Ok(())
+    }
+
     async fn usable_in(&self, _: &str) -> Result<Vec<SharedImage>> {
         Ok(Vec::new())
     }

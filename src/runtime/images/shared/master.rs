@@ -28,6 +28,7 @@ use crate::model::shared_images::{
     API_PATH, ARCHIVE, COMMIT, ImageId, LAYERS_MAX, LayerDigest, PLATFORMS, PULLED, PulledImage,
     Pushed, PushedImages, RBAC_GROUP, RBAC_RESOURCE, SharedImage, UPLOADS, Upload, platform,
 };
+use crate::model::stack::git_calls::Built;
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::reconcile::get;
@@ -81,6 +82,10 @@ impl ImageService {
     }
 
     async fn parse_push(&self, namespace: &str, parameters: &Parameters) -> Result<Push> {
+        self.new_push(namespace, parameters.get("name"), parse_id(parameters)?).await
+    }
+
+    async fn new_push(&self, namespace: &str, name: &str, id: ImageId) -> Result<Push> {
         let mut namespace_uid = String::new();
         if !namespace.is_empty() {
             let found = get::<Namespace>(&*self.client, "", namespace).await?;
@@ -88,8 +93,7 @@ impl ImageService {
             namespace_uid = found.uid().to_owned();
         }
 
-        let name = parse_name(parameters.get("name"))?;
-        Ok(Push { namespace: namespace.to_owned(), namespace_uid, name, id: parse_id(parameters)? })
+        Ok(Push { namespace: namespace.to_owned(), namespace_uid, name: parse_name(name)?, id })
     }
 
     async fn begin(&self, push: &Push, layers: Vec<LayerDigest>) -> Result<Option<Upload>> {
@@ -211,6 +215,12 @@ impl PushedImages for ImageService {
     async fn remove(&self, namespace: &str, name: &str) -> Result<()> {
         let canonical = parse_name(name)?;
         Catalog::update(&*self.client, |catalog| remove(catalog, namespace, name, &canonical)).await
+    }
+
+    async fn adopt(&self, namespace: &str, built: &Built) -> Result<()> {
+        let push = self.new_push(namespace, &built.name, built.id.clone()).await?;
+        let Built { node, key, .. } = built.clone();
+        self.commit(push, Some(Upload { node, key, ..Upload::default() })).await.map(drop)
     }
 }
 
