@@ -10,9 +10,11 @@
 //! | [`convert`] | turns a project into manifests |
 //! | [`isolation`] | the NetworkPolicy of a service |
 //! | [`names`] | the names of a project's objects and images |
+//! | [`assembly`] | turns files and stored variables into a submission |
 //! | [`submission`] | what a client submits, and its conversion to a record |
 //! | [`record`] | what a stack keeps of one revision |
 
+pub(crate) mod assembly;
 pub(crate) mod convert;
 pub(crate) mod isolation;
 pub(crate) mod mounted;

@@ -31,7 +31,7 @@ pub(super) fn parent(file: &Path) -> &Path {
 }
 
 /// Names a file as seen from a directory, as in `../shared.env`.
-fn relative_path(file: &Path, directory: &Path) -> String {
+pub(super) fn relative_path(file: &Path, directory: &Path) -> String {
     let mut steps_up = directory.ancestors().enumerate();
     let found = steps_up.find_map(|(steps, base)| Some((steps, file.strip_prefix(base).ok()?)));
 
@@ -94,6 +94,10 @@ impl<'a> Reader<'a> {
 
     pub(super) fn has_file(&self, path: &Path) -> bool {
         self.disk.is_file(path)
+    }
+
+    pub(super) fn has_files(&self, path: &Path) -> bool {
+        self.disk.has_files(path)
     }
 
     /// Makes a path from the command line absolute. `-` stands for standard input.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `source` | YAML with positions, anchors and tags; the bound on expansion |
 //! | `variables` | interpolation and environment files |
+//! | `references` | the variables that files refer to, even if they do not load |
 //! | `schema` | every key, and whether it has an effect |
 //! | `extension`, `hooks` | the keys and the model of `x-clusterd`, and of hooks |
 //! | `normalize`, `forms` | types, short forms and paths of one document |
@@ -11,6 +12,7 @@
 //! | `resolve` | profiles, defaults and references |
 //! | `builds` | the keys below `build`, and what they refer to |
 //! | `volumes_from` | the mounts that a service takes from others |
+//! | `detached` | relative bind mounts in a project that has no directory on a node |
 //! | `support` | warnings and refusals |
 //! | `error` | what can be wrong with a value |
 //! | `model` | the result |
@@ -18,6 +20,7 @@
 //! | `public` | the project without its private values, as the Stack object has it |
 
 pub(crate) mod builds;
+pub(crate) mod detached;
 mod error;
 pub(crate) mod extension;
 mod files;
@@ -27,6 +30,7 @@ mod merge;
 pub(crate) mod model;
 pub(crate) mod normalize;
 pub(crate) mod public;
+pub(crate) mod references;
 mod resolve;
 mod schema;
 mod source;
@@ -79,6 +83,9 @@ pub(crate) struct Options {
     pub services: Vec<String>,
     /// Takes precedence over the environment files.
     pub environment: Pairs,
+    /// Whether no node keeps the project's directory, as for pasted text or a Git checkout.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_detached: bool,
 }
 
 /// Loads a project. A variable that neither `options` nor the files set gets its value from `stored`.
@@ -117,7 +124,7 @@ pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source
         stored.files.entry(path.clone()).or_insert_with(|| variables.clone());
     }
 
-    load_with_edits(&source.options, &source.texts, &stored, edits)
+    load_with_edits(&source.options, source, &stored, edits)
 }
 
 /// Computes the stored values again that were made from a variable in `changes`, such as a URL with a
@@ -166,13 +173,15 @@ fn listed(environment: &Environment, variable: &str, separator: char) -> Vec<Str
     items.map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-fn load_with_edits(
+/// Like [`load`], with values that win over those of `options` and of the files.
+pub(crate) fn load_with_edits(
     options: &Options,
     disk: &dyn Disk,
     stored: &Variables,
     edits: Edits,
 ) -> Result<(Project, Source)> {
     let mut reader = Reader::new(disk, options.working_directory.clone());
+    reader.source.options = options.clone();
     reader.shared.edits = edits;
     reader.shared.stored = stored.clone();
     reader.shared.stored.project.retain(|name, _| !reader.shared.edits.contains_key(name));
@@ -200,7 +209,6 @@ fn load_with_edits(
 
     let mut source = std::mem::take(&mut reader.source);
     source.used.extend(environment.asked());
-    source.options = options.clone();
     source.options.environment.retain(|name, _| source.used.contains(name));
 
     // The service that has such a file may still run, for example in a profile that is not enabled now.
@@ -291,6 +299,9 @@ fn finish(
     reader.source.declared_services =
         root.entries("services").map(|(name, _)| name.clone()).collect();
     resolve::project(&mut root, profiles, env, reader)?;
+    if reader.source.is_detached() {
+        detached::replace_binds(&mut root, reader)?;
+    }
 
     // The stack's name replaces `name`, and `version` is only informative.
     let name = root.take("name");

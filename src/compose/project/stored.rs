@@ -11,6 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::Options;
 use super::model::Pairs;
+use super::normalize::clean;
+
+/// The name of a pasted Compose file.
+pub(crate) const PASTED_FILE: &str = "compose.yaml";
+/// The directory in which a pasted project seems to be. Nothing reads that path of a host.
+const PASTED_DIRECTORY: &str = "/project";
 
 /// The files from which a project is loaded.
 pub(crate) trait Disk {
@@ -19,6 +25,11 @@ pub(crate) trait Disk {
 
     /// Whether something other than a directory is at the path.
     fn is_file(&self, path: &Path) -> bool;
+
+    /// Whether a file is at the path or below it. Only a detached project asks this.
+    fn has_files(&self, path: &Path) -> bool {
+        self.is_file(path)
+    }
 }
 
 /// Files in memory, by their paths.
@@ -89,8 +100,15 @@ pub(crate) type Edits = BTreeMap<String, Option<String>>;
 pub(crate) struct Source {
     /// Its `environment` has only the variables that the project refers to.
     pub(super) options: Options,
-    pub(super) texts: BTreeMap<PathBuf, String>,
-    pub(super) edits: Edits,
+    pub texts: BTreeMap<PathBuf, String>,
+    /// The relative bind mounts of a detached project that had files.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) paths_with_files: BTreeSet<PathBuf>,
+    /// Whether the text comes from the browser, so that no machine may have it in a file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_edited: bool,
+    /// The values that a user has set in the stack itself. They win over those in its files.
+    pub edits: Edits,
     /// The variables that the deploying machine lacked, and whose values came from the stack.
     pub kept: Variables,
     /// The values that are in force, wherever they came from.
@@ -103,12 +121,91 @@ pub(crate) struct Source {
     pub declared_services: BTreeSet<String>,
 }
 
+/// The files as they were when the project was loaded.
+impl Disk for Source {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let text = "the stack has no such file, and only a deployment from Git or with `ctl` can \
+                    add one";
+        self.texts.read(path).map_err(|error| io::Error::new(error.kind(), text))
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        self.texts.contains_key(path)
+    }
+
+    fn has_files(&self, path: &Path) -> bool {
+        self.paths_with_files.contains(path)
+    }
+}
+
+/// Whether a variable is one that Compose or the deploying machine sets, rather than the stack's user.
+pub(crate) fn describes_machine(name: &str) -> bool {
+    name.starts_with("COMPOSE_") || name == "HOME"
+}
+
+fn is_yaml(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+}
+
 impl Source {
-    fn compose_files(&self) -> impl Iterator<Item = PathBuf> {
-        let is_compose_file = |path: &&PathBuf| {
-            path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+    /// Returns the source of a project whose text is still to be pasted. It has an empty `.env`, so that
+    /// `env_file: .env` gives a service all variables that the user sets.
+    pub(crate) fn pasted(stack: &str, variables: Variables) -> Self {
+        let directory = Path::new(PASTED_DIRECTORY);
+        let options = Options {
+            working_directory: directory.to_owned(),
+            name: stack.to_owned(),
+            is_detached: true,
+            ..Options::default()
         };
-        let files = self.texts.keys().filter(is_compose_file).chain(&self.options.files);
+        let texts = [PASTED_FILE, ".env"].map(|name| (directory.join(name), String::new())).into();
+        Self { options, texts, variables, ..Self::default() }
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.options.is_detached
+    }
+
+    /// Returns the name that messages give to a file.
+    pub(crate) fn name_of(&self, path: &Path) -> String {
+        if path == Path::new("-") {
+            return "standard input".to_owned();
+        }
+        path.strip_prefix(&self.options.working_directory).unwrap_or(path).display().to_string()
+    }
+
+    fn is_compose_file(&self, path: &Path) -> bool {
+        let Options { files, working_directory, .. } = &self.options;
+        is_yaml(path)
+            || files.iter().any(|file| file == path || clean(&working_directory.join(file)) == path)
+    }
+
+    /// Returns the text of each Compose file, by its name.
+    pub(crate) fn compose_texts(&self) -> BTreeMap<String, &str> {
+        let texts = self.texts.iter().filter(|(path, _)| self.is_compose_file(path));
+        texts.map(|(path, text)| (self.name_of(path), text.as_str())).collect()
+    }
+
+    /// Replaces the text of one of [`Self::compose_texts`]. Returns false if none has that name.
+    pub(crate) fn replace_text(&mut self, name: &str, text: &str) -> bool {
+        let mut paths = self.texts.keys();
+        let path = paths.find(|path| self.name_of(path) == name && self.is_compose_file(path));
+        let Some(path) = path.cloned() else { return false };
+
+        self.texts.insert(path, text.to_owned());
+        true
+    }
+
+    /// Returns the variables that a stack has or uses, without those that describe the deploying machine.
+    pub(crate) fn variable_names(&self) -> BTreeSet<&str> {
+        let used = self.used.iter().map(String::as_str);
+        let mut names = self.variables.names();
+        names.extend(used.filter(|name| !describes_machine(name)));
+        names
+    }
+
+    fn compose_files(&self) -> impl Iterator<Item = PathBuf> {
+        let files = self.texts.keys().filter(|path| is_yaml(path)).chain(&self.options.files);
         files.map(|path| self.options.working_directory.join(path))
     }
 

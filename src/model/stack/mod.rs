@@ -5,6 +5,7 @@
 //! | [`kind`] | the Stack's spec and status |
 //! | [`operation`] | a request to stop, start or restart services |
 //! | [`parts`] | private data of any size, in Secrets |
+//! | [`requests`] | finds the Stack, and writes a request into it |
 //! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
@@ -24,6 +25,7 @@ pub(crate) mod one_off;
 pub(crate) mod operation;
 pub(crate) mod parts;
 pub(crate) mod pods;
+pub(crate) mod requests;
 pub(crate) mod schedule;
 pub(crate) mod system_paths;
 

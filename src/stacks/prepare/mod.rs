@@ -10,6 +10,7 @@
 //! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
 //! | [`volumes`] | refuses a new volume that would leave the data of a renamed one behind |
 //! | [`directories`] | the same for a bound directory that is missing, and the PVCs that are to start empty |
+//! | [`project_directories`] | the same for a relative bind mount that becomes a volume, or stops being one |
 //! | [`restore`] | brings images and data back |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`ports`] | refuses a published port that is in use on a node |
@@ -25,6 +26,7 @@ mod forms;
 mod images;
 mod kept_tasks;
 mod ports;
+mod project_directories;
 mod restore;
 mod room;
 mod runs;

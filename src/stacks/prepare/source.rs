@@ -63,6 +63,7 @@ impl Preparation<'_> {
         }
         record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         self.check_renamed_volumes(&record, &declared)?;
+        self.check_project_directories(&record)?;
         self.check_shared_names(&record, &names).await?;
 
         if self.nodes.len() > 1 {

@@ -11,14 +11,15 @@ use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::import::project::Leftovers;
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of};
-use super::project::{ProjectFlags, Submission, report_refused_routes};
+use super::project::{ProjectFlags, report_refused_routes};
 use super::{build, control, definitions, local_node, sites, variables};
 use crate::cli::ctl::images::Images;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::compose::assembly::Submission;
 use crate::compose::names::image_name;
+use crate::compose::project::Options;
 use crate::compose::project::model::Project;
-use crate::compose::project::{Options, load as load_project};
 use crate::compose::record::Record;
 use crate::compose::submission::Draft;
 use crate::model::stack::SHARE_IMAGES;
@@ -263,8 +264,7 @@ impl Deploy {
         warnings: &mut Warnings,
     ) -> Result<(Project, Submission)> {
         let options = Options { services: self.services.clone(), ..self.project.options()? };
-        let (mut project, source) =
-            variables::load(stack, object, |stored| load_project(&options, disk, stored)).await?;
+        let (mut project, source) = variables::load(stack, object, &options, disk).await?;
         let has_disabled_services = source.declared_services.len() > project.services.len();
         let deployed = routes_and_services(stack, object).await?;
         let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
@@ -388,7 +388,7 @@ async fn routes_and_services(
 
     let mut objects = [stack.routes().await?, stack.list(&["services"]).await?].concat();
     if latest.is_none()
-        && let Some(parts) = variables::left_behind(stack).await?
+        && let Some(parts) = stack.requests().left_behind().await?
     {
         objects.extend(sites::left_behind(stack, &parts).await?);
     }

@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
 
 use super::STACK_LABEL;
 use crate::cli::ctl::session::{GlobalFlags, Session};
-use crate::client::{Client, ListOptions, Target, WriteOptions};
+use crate::client::{ListOptions, Target};
 use crate::model::stack::default_namespace;
 use crate::model::stack::one_off::{ONE_OFF, RUN_BY};
 use crate::model::stack::pods::phase;
-use crate::object::stack::FIELD_MANAGER;
 use crate::object::status::Status;
 use crate::object::{Value, meta, names};
 use crate::reconcile::Object;
@@ -117,23 +115,10 @@ impl Stack<'_> {
     }
 
     pub(super) async fn create_namespace(&self) -> Result<()> {
-        let namespace = namespace(self.namespace);
-        let target = self.target(&namespace).await?;
-
-        // A user who may not read namespaces can still deploy to their own.
-        if self.session.get(&target).await.is_err_and(|status| status.is_not_found()) {
-            let options =
-                WriteOptions { field_manager: FIELD_MANAGER.to_owned(), ..WriteOptions::default() };
-            self.session.http.apply(&target, &namespace, &options).await?;
-        }
-        Ok(())
+        Ok(self.requests().create_namespace().await?)
     }
 }
 
 pub(super) fn is_forbidden(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| status.code == 403)
-}
-
-pub(super) fn namespace(name: &str) -> Value {
-    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
 }

@@ -1,26 +1,27 @@
 //! Loads a project from this machine, and turns it into a submission. `stack config` prints its manifests.
 
-use std::cell::RefCell;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use super::files::{self, LocalDisk};
+use super::files::LocalDisk;
 use super::follow::Warnings;
 use super::local_node;
-use super::objects::{self, explicit_namespace, namespace_of};
+use super::objects::{explicit_namespace, namespace_of};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::GlobalFlags;
+use crate::compose::assembly::{self, Settings, Submission};
 use crate::compose::convert::convert;
 use crate::compose::project::model::Project;
 use crate::compose::project::stored::{Source, Variables};
 use crate::compose::project::{self, Options};
 use crate::compose::routes::proxy::Refusal;
 use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
-use crate::compose::submission::{self, DEFAULT_VOLUME_SIZE, Draft, PrivateData, ProxyFiles};
+use crate::compose::submission::{DEFAULT_VOLUME_SIZE, Draft};
 use crate::model::stack::kind::StackSpec;
+use crate::model::stack::requests::namespace_manifest;
 use crate::object::Value;
 use crate::object::schema::encode;
 use crate::stdx::encoding::duration;
@@ -73,12 +74,6 @@ pub(crate) struct ProjectFlags {
     public_routes: bool,
 }
 
-/// What a client submits.
-pub(super) struct Submission {
-    pub spec: StackSpec,
-    pub data: PrivateData,
-}
-
 /// Returns the options that select the project of the working directory.
 pub(super) fn local_options() -> Result<Options> {
     let text = |(key, value): (std::ffi::OsString, std::ffi::OsString)| {
@@ -122,34 +117,24 @@ impl ProjectFlags {
             uses_proxy_routes: self.proxy_routes,
             are_routes_public: self.public_routes,
         };
-        let proxy_files = RefCell::new(ProxyFiles::new());
-        let read = |path: &Path| {
-            files::read_proxy_files(path).inspect(|found| {
-                drop(proxy_files.borrow_mut().insert(path.to_owned(), found.clone()))
-            })
-        };
-        let routes = Routes::collect(project, &request, deployed, &read);
-        warnings.print(&project.warnings());
-        warnings.print(selinux_warning(project).as_slice());
-
-        let routes = routes?;
-        warnings.print(&routes.warnings);
-        for name in routes.proxy.iter().flat_map(|proxy| &proxy.left_out) {
-            notice!("{name} is left out, because the cluster's ingress takes its place.");
-        }
-
-        let mut spec = StackSpec {
+        let spec = StackSpec {
             local_node: self.local_node.clone(),
             storage_class: self.storage_class.clone(),
             volume_size: Some(self.volume_size.clone()),
             start_timeout_seconds: Some(self.start_timeout.as_secs()),
             ..StackSpec::default()
         };
-        let mut data = submission::submit(project, routes, &mut spec);
-        data.files = files::read(project);
-        data.source = source;
-        data.proxy_files = proxy_files.into_inner();
-        Ok(Submission { spec, data })
+        let settings = Settings { spec, routes: &request, deployed };
+        let submission = assembly::assemble(project, source, &LocalDisk::default(), settings);
+        warnings.print(&project.warnings());
+        warnings.print(selinux_warning(project).as_slice());
+
+        let submission = submission?;
+        warnings.print(&submission.warnings);
+        for name in submission.data.proxy.iter().flat_map(|proxy| &proxy.left_out) {
+            notice!("{name} is left out, because the cluster's ingress takes its place.");
+        }
+        Ok(submission)
     }
 
     /// Runs `stack config`.
@@ -161,7 +146,7 @@ impl ProjectFlags {
             return output::print_data(&encode::yaml(&project.document));
         }
 
-        let Submission { spec, data } =
+        let Submission { spec, data, .. } =
             self.submission(&mut project, source, &[], &mut warnings)?;
         let namespace = namespace_of(global, &self.name);
         let mut draft = Draft::new([&self.name, &namespace], &spec, data, &[])?;
@@ -180,7 +165,7 @@ impl ProjectFlags {
         }
 
         let namespace =
-            explicit_namespace(global).is_none().then(|| objects::namespace(&namespace));
+            explicit_namespace(global).is_none().then(|| namespace_manifest(&namespace));
         let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
         output::print_data(&documents.join("---\n"))
     }

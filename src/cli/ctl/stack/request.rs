@@ -2,23 +2,21 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::Secret;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::objects::{POLL_INTERVAL, Stack};
 use crate::cli::ctl::output::{self, notice};
 use crate::client::error::is_retryable;
-use crate::client::{Client, ListOptions, PatchKind, Target, Watch, WatchEvent, WriteOptions};
+use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::compose::submission::PrivateData;
-use crate::model::stack::kind::{RESTORING, Stack as StackObject, StackSpec, object_names};
-use crate::model::stack::parts;
+use crate::model::stack::kind::{Stack as StackObject, StackSpec};
+use crate::model::stack::parts::Parts;
+use crate::model::stack::requests::Requests;
 use crate::object::stack::REMOVAL_FAILED;
 use crate::object::{Status, status};
 use crate::reconcile::Object;
-use crate::stdx::ids;
 
 /// A master installs the definition of Stack a moment after its start.
 const DEFINITION_WAIT: Duration = Duration::from_secs(10);
@@ -28,35 +26,21 @@ const RECONNECT_WAIT: Duration = Duration::from_secs(120);
 const CONTROLLER_WAIT: Duration = Duration::from_secs(60);
 
 impl Stack<'_> {
-    fn collection(&self) -> Target {
-        Target::all(&StackObject::gvr(), self.namespace)
-    }
-
-    /// Returns the Stack, if there is one, and the revision of the list.
-    async fn list_object(&self) -> status::Result<(Option<StackObject>, u64)> {
-        let listed = self.session.http.list(&self.collection(), &ListOptions::default()).await?;
-        let all =
-            listed.items.iter().map(|json| StackObject::from_json(json).map_err(Status::internal));
-        let all = all.collect::<status::Result<Vec<_>>>()?;
-
-        let names = object_names(self.name);
-        let is_own = |stack: &StackObject| {
-            stack.stack_name() == self.name && names.iter().any(|name| name == stack.name())
-        };
-        Ok((all.into_iter().find(is_own), listed.resource_version))
+    pub(super) fn requests(&self) -> Requests<'_> {
+        Requests { client: &self.session.http, name: self.name, namespace: self.namespace }
     }
 
     pub(super) async fn find(&self) -> Result<Option<StackObject>> {
         let started = Instant::now();
         loop {
-            match self.list_object().await {
+            match self.requests().find().await {
                 Err(status) if status.is_not_found() && started.elapsed() < DEFINITION_WAIT => {}
                 Err(status) if status.is_not_found() => {
                     bail!(
                         "this cluster has no Stack objects; upgrade it, or use the client of its release"
                     )
                 }
-                listed => return Ok(listed?.0),
+                found => return Ok(found?),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -65,28 +49,15 @@ impl Stack<'_> {
     /// Returns the Stack, which is created without a spec if there is none. One that is being removed is
     /// waited for.
     pub(super) async fn find_or_create(&self) -> Result<StackObject> {
-        for name in object_names(self.name) {
-            match self.find().await? {
-                Some(stack) if stack.is_deleting() => {
-                    output::print("waiting until the stack has been removed\n")?;
-                    self.wait_until_removed(&stack).await?;
-                }
-                Some(stack) => return Ok(stack),
-                None => {}
+        match self.find().await? {
+            Some(stack) if stack.is_deleting() => {
+                output::print("waiting until the stack has been removed\n")?;
+                self.wait_until_removed(&stack).await?;
             }
-
-            let manifest = StackObject::new(self.namespace, &name, self.name).to_manifest();
-            match self
-                .session
-                .http
-                .create(&self.collection(), manifest, &WriteOptions::default())
-                .await
-            {
-                Err(status) if status.is_already_exists() => {}
-                created => return Ok(StackObject::from_value(created?)?),
-            }
+            Some(stack) => return Ok(stack),
+            None => {}
         }
-        self.find().await?.context("other stacks have the names that this stack's object can have")
+        Ok(self.requests().create().await?)
     }
 
     /// Returns the Stack once the controller has taken it over, for a command that needs its history.
@@ -114,56 +85,19 @@ impl Stack<'_> {
         mut spec: StackSpec,
         data: Option<&PrivateData>,
     ) -> Result<Option<StackObject>> {
-        ensure!(
-            stack.annotation(RESTORING).is_none(),
-            "a restore of this stack has not finished; run `ctl restore namespace` again, or remove the stack"
-        );
-
-        let http = &self.session.http;
-        let options = WriteOptions::default();
         if let Some(data) = data {
             spec.private_data = Some(self.store(stack, data).await?);
         }
-
-        spec.request = ids::suffix(10);
-        let patch = json!([
-            {"op": "test", "path": "/metadata/uid", "value": stack.uid()},
-            {"op": "test", "path": "/metadata/generation", "value": stack.generation()},
-            {"op": "add", "path": "/spec", "value": spec},
-        ]);
-        match http.patch(&stack.target(), PatchKind::Json, patch, &options).await {
-            Ok(submitted) => Ok(Some(StackObject::from_value(submitted)?)),
-            Err(status) => match self.list_object().await.map(|(latest, _)| latest) {
-                // The write may have succeeded although its answer was lost.
-                Ok(Some(latest)) if latest.spec.request == spec.request => Ok(Some(latest)),
-                Ok(Some(latest))
-                    if latest.uid() == stack.uid() && latest.generation() == stack.generation() =>
-                {
-                    Err(status.into())
-                }
-                Ok(_) => Ok(None),
-                Err(_) => Err(status.into()),
-            },
-        }
+        Ok(self.requests().submit(stack, spec).await?)
     }
 
     /// Stores private data for the next spec of a Stack.
     pub(super) async fn store(
         &self,
         stack: &StackObject,
-        data: &impl serde::Serialize,
-    ) -> Result<parts::Parts> {
-        let (parts, secrets) = parts::pack(stack.name(), stack.generation() + 1, data)?;
-        let target = Target::all(&Secret::gvr(), self.namespace);
-        for secret in secrets {
-            let created = self
-                .session
-                .http
-                .create(&target, secret.to_value(), &WriteOptions::default())
-                .await;
-            created.context("cannot store the project's private values")?;
-        }
-        Ok(parts)
+        data: &(impl serde::Serialize + Sync),
+    ) -> Result<Parts> {
+        Ok(self.requests().store(stack, data).await?)
     }
 
     pub(super) fn watch<'a>(&'a self, stack: &'a StackObject) -> Updates<'a> {
@@ -240,13 +174,14 @@ impl Updates<'_> {
             }
         }
 
-        let (latest, revision) = self.stack.list_object().await?;
+        let requests = self.stack.requests();
+        let (latest, revision) = requests.list().await?;
         let options = ListOptions {
             field_selector: format!("metadata.name={}", self.object.name()),
             resource_version: revision.to_string(),
             ..ListOptions::default()
         };
-        self.watch = Some(self.stack.session.http.watch(&self.stack.collection(), &options).await?);
+        self.watch = Some(requests.client.watch(&requests.collection(), &options).await?);
         Ok(latest)
     }
 }

@@ -1,29 +1,29 @@
 //! Gives a deployment the variables that its stack has stored, and runs `stack env`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 
-use super::files::{self, LocalDisk};
+use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
-use super::objects::{self, Stack, WORKLOADS, decode};
+use super::objects::{Stack, WORKLOADS, decode};
 use super::{SERVICE_LABEL, items, label};
 use crate::cli::ctl::output::{self, notice};
+use crate::compose::assembly::{self, Basis, Edit, Edited, Loaded, Submission};
 use crate::compose::names::label_value;
 use crate::compose::project::model::{Pairs, Project};
 use crate::compose::project::stored::{Edits, Source, Variables};
-use crate::compose::project::{self, read_variables};
+use crate::compose::project::{self, Options, read_variables};
 use crate::compose::record::Record;
-use crate::compose::routes::{Request, Routes};
-use crate::compose::submission::{self, Draft, PrivateData};
+use crate::compose::submission::PrivateData;
 use crate::model::stack::command;
-use crate::model::stack::kind::{Stack as StackObject, StackSpec, Stage};
-use crate::model::stack::parts::{LEFT_BY, Parts, PartsError, REFERENCE};
+use crate::model::stack::kind::Stack as StackObject;
+use crate::model::stack::parts::{Parts, PartsError};
+use crate::model::stack::requests::has_no_pending_request;
 use crate::object::meta;
 use crate::reconcile::Object;
 use crate::stdx::ids;
@@ -31,15 +31,6 @@ use crate::stdx::ids;
 /// Returns the private data that has a stack's variables.
 pub(super) fn stored_in(stack: Option<&StackObject>) -> Option<&Parts> {
     stack?.status.variables_source()
-}
-
-/// Returns the private data that a removed stack of this name has left with its PVCs.
-pub(super) async fn left_behind(stack: &Stack<'_>) -> Result<Option<Parts>> {
-    let selector = format!("{LEFT_BY}={}", stack.name);
-    let secrets = objects::list(stack.session, &["secrets"], stack.namespace, &selector).await?;
-
-    let reference = |secret| meta::text(secret, &["metadata", "annotations", REFERENCE]);
-    Ok(secrets.iter().find_map(|secret| serde_json::from_str(reference(secret)).ok()))
 }
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
@@ -50,15 +41,16 @@ fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 pub(super) async fn load(
     stack: &Stack<'_>,
     object: Option<&StackObject>,
-    load: impl Fn(&Variables) -> Result<(Project, Source)>,
+    options: &Options,
+    disk: &LocalDisk,
 ) -> Result<(Project, Source)> {
-    let mut stored = Variables::default();
+    let mut former = Source::default();
     let mut is_current = object
         .and_then(|object| object.status.latest_accepted())
         .is_some_and(|latest| latest.private_data.is_some());
     let parts = match stored_in(object) {
         Some(parts) => Some(parts.clone()),
-        None => left_behind(stack).await?,
+        None => stack.requests().left_behind().await?,
     };
     if let Some(parts) = parts {
         match parts.read::<PrivateData>(&stack.session.http, stack.namespace).await {
@@ -66,20 +58,17 @@ pub(super) async fn load(
                 notice!("Warning: the stack's variables are lost, because {error}");
                 is_current = false;
             }
-            data => stored = data.context("cannot read the stack's variables")?.source.variables,
+            data => former = data.context("cannot read the stack's variables")?.source,
         }
     }
 
     let running = if is_current { Vec::new() } else { private_values(stack).await? };
+    let mut stored = std::mem::take(&mut former.variables);
     if !running.is_empty() {
-        recover(&running, &mut stored, &load);
+        recover(&running, &mut stored, &|stored| project::load(options, disk, stored));
     }
-    let (mut project, mut source) = load(&stored)?;
-    let replaced = replaced_values(&stored, &source);
-    let followed = project::follow_formulas(&stored, replaced.clone())?;
-    if followed != stored {
-        (project, source) = load(&followed)?;
-    }
+    let Loaded { project, source, replaced } =
+        assembly::load(options, disk, &stored, &Edits::new())?;
     check_nothing_is_lost(&running, &project)?;
 
     let kept = source.kept.names();
@@ -93,24 +82,16 @@ pub(super) async fn load(
         let names = joined(replaced.keys().map(String::as_str));
         notice!("Replacing the stored value of {names} with that of this machine.");
     }
-    Ok((project, source))
-}
-
-/// Returns the values that this machine gives to variables for which the stack has stored others.
-fn replaced_values(stored: &Variables, source: &Source) -> Edits {
-    let gone = &stored.all() - &source.variables.all();
-    let names = gone.into_iter().map(|(name, _)| name).filter(|name| source.used.contains(*name));
-
-    let new_value = |name: &str| source.values(name).first().map(|value| (*value).to_owned());
-    let mut replaced = Edits::from_iter(names.map(|name| (name.to_owned(), new_value(name))));
-
-    // A stored `env_file` may still have the former value of a variable that the project uses too.
-    for (name, value) in &source.variables.project {
-        if stored.project.get(name).is_some_and(|former| former != value) {
-            replaced.insert(name.clone(), Some(value.clone()));
-        }
+    let has_same_text =
+        former.compose_texts().into_values().eq(source.compose_texts().into_values());
+    if former.is_edited && !has_same_text {
+        notice!(
+            "Warning: the Compose file was last edited in the dashboard, and this machine's file \
+             replaces that text; `{}` brings it back",
+            command("rollback", stack.name, stack.namespace)
+        );
     }
-    replaced
+    Ok((project, source))
 }
 
 /// A variable that a running service gets from its Secret.
@@ -248,12 +229,15 @@ impl Env {
             return self.print(&read_data(stack, &object).await?.source);
         }
 
+        let edit = Edit { variables: edits, ..Edit::default() };
         let mut warnings = Warnings::default();
         let submitted = loop {
-            // A project that is being prepared is about to become the stack's, and must not be overtaken by
-            // an older one.
             let latest = stack.wait_for(&object, has_no_pending_request).await?;
-            let (spec, data) = edited(stack, &latest, &edits, &mut warnings).await?;
+            let basis = read_basis(stack, &latest).await?;
+            let Edited { submission, .. } = basis.edit([stack.name, stack.namespace], &edit)?;
+
+            let Submission { spec, data, warnings: found } = submission;
+            warnings.print(&found);
             if let Some(submitted) = stack.submit(&latest, spec, Some(&data)).await? {
                 break submitted;
             }
@@ -270,7 +254,7 @@ impl Env {
             return output::print_data(&(values.join("\n") + "\n"));
         }
 
-        let rows = names(source).into_iter().map(|name| {
+        let rows = source.variable_names().into_iter().map(|name| {
             let state = match &values(name)[..] {
                 [] => "not set",
                 [""] => "empty",
@@ -283,27 +267,6 @@ impl Env {
     }
 }
 
-/// Returns the variables that a stack has or uses, without those that describe the deploying machine.
-fn names(source: &Source) -> BTreeSet<&str> {
-    let mut names = source.variables.names();
-    names.extend(
-        source
-            .used
-            .iter()
-            .map(String::as_str)
-            .filter(|name| !name.starts_with("COMPOSE_") && *name != "HOME"),
-    );
-    names
-}
-
-fn has_no_pending_request(stack: &StackObject) -> bool {
-    let is_preparing =
-        stack.status.deployment.as_ref().is_some_and(|rollout| rollout.stage == Stage::Preparing);
-    stack.status.observed_generation == stack.generation()
-        && !is_preparing
-        && !stack.status.is_operating()
-}
-
 pub(super) async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result<PrivateData> {
     let parts = object.status.latest_accepted().and_then(|latest| latest.private_data.as_ref());
     let deploy = command("deploy", stack.name, stack.namespace);
@@ -313,100 +276,11 @@ pub(super) async fn read_data(stack: &Stack<'_>, object: &StackObject) -> Result
     Ok(parts.read(&stack.session.http, stack.namespace).await?)
 }
 
-/// Loads the latest revision's project again from its stored files, with other values.
-async fn edited(
-    stack: &Stack<'_>,
-    object: &StackObject,
-    edits: &Edits,
-    warnings: &mut Warnings,
-) -> Result<(StackSpec, PrivateData)> {
-    let old = read_data(stack, object).await?;
-    let record = object.status.latest_accepted().and_then(|latest| latest.record.as_ref());
-    let record: Record = record
-        .context("the stack has no revision")?
-        .read(&stack.session.http, stack.namespace)
-        .await?;
-    let old_spec = for_variables(record.spec.unwrap_or_default());
-
-    let reload = |edits: &Edits| {
-        let (mut project, source) = project::reload(&old.source, edits.clone())?;
-        let added = old_spec.sites.iter().map(|site| site.parse()).collect::<Result<_, _>>()?;
-        let request = Request {
-            added,
-            removed: Vec::new(),
-            uses_proxy_routes: Some(old.proxy.is_some()),
-            are_routes_public: old.checked_sites.are_public
-                || old.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()),
-        };
-        let read = |path: &Path| {
-            old.proxy_files.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
-        };
-        let routes = Routes::collect(&mut project, &request, &[], &read)?;
-
-        let mut spec = old_spec.clone();
-        let mut data = submission::submit(&project, routes, &mut spec);
-        data.source = source;
-        anyhow::Ok((project, spec, data))
-    };
-
-    let (before, same_spec, _) = reload(&Edits::new())?;
-    ensure!(
-        same_spec == old_spec,
-        "the Stack object has been edited since its files were deployed; deploy them again first"
-    );
-    let (project, mut spec, mut data) = reload(edits)?;
-
-    let known =
-        &names(&old.source) | &BTreeSet::from_iter(data.source.used.iter().map(String::as_str));
-    if let Some(name) = edits.keys().find(|name| !known.contains(name.as_str())) {
-        bail!(
-            "the project does not use a variable {name}; refer to it in the Compose file as ${{{name}}}, and deploy that"
-        );
-    }
-
-    check_no_new_file(&before, &project)?;
-
-    warnings.print(&project.warnings());
-    spec.builds.retain(|service, _| project.services.contains_key(service));
-    for service in spec.builds.keys() {
-        if project.document["services"][service]["build"]
-            != before.document["services"][service]["build"]
-        {
-            notice!(
-                "Warning: {service} keeps its image until a `deploy` builds it with the new values"
-            );
-        }
-    }
-
-    data.files = old.files;
-    data.proxy_files = old.proxy_files;
-    Draft::new([stack.name, stack.namespace], &spec, data.clone(), &[])?.render()?;
-    Ok((spec, data))
-}
-
-/// Returns a spec without the flags that were meant for one deployment.
-fn for_variables(spec: StackSpec) -> StackSpec {
-    StackSpec {
-        prune: false,
-        pull: None,
-        new_volumes: false,
-        renew_anonymous_volumes: false,
-        no_start: false,
-        force_recreate: false,
-        variables_only: true,
-        ..spec
-    }
-}
-
-/// The cluster has only the files that the project mounted when it was deployed.
-fn check_no_new_file(before: &Project, project: &Project) -> Result<()> {
-    if let Some(path) = files::copied_paths(project).difference(&files::copied_paths(before)).next()
-    {
-        bail!(
-            "the project would then mount {}, which the cluster does not have; set the variable on the \
-             machine that has that path, and deploy from there",
-            path.display()
-        );
-    }
-    Ok(())
+/// Reads the spec and the private data of the latest revision.
+pub(super) async fn read_basis(stack: &Stack<'_>, object: &StackObject) -> Result<Basis> {
+    let data = read_data(stack, object).await?;
+    let parts = object.status.latest_accepted().and_then(|latest| latest.record.as_ref());
+    let parts = parts.context("the stack has no revision")?;
+    let record: Record = parts.read(&stack.session.http, stack.namespace).await?;
+    Ok(Basis { spec: record.spec.unwrap_or_default(), data })
 }
