@@ -144,6 +144,16 @@ pub(crate) enum Request {
     BackUpImage { image: ImageId, volume: Origin, repository: Repository },
     /// Adds the files in the backup `id` to the node's pushed images.
     RestoreImage { id: String, repository: Repository },
+    /// Copies the live data of the volumes at one point in time, and keeps each copy as a checkpoint with
+    /// this `token`. The node sends a data frame once it has copied ahead, waits for one from the leader, and
+    /// sends another once the point in time is fixed. The volumes' earlier checkpoints may give way, except
+    /// those with an ID in `keep`.
+    Checkpoint { volumes: Vec<Origin>, token: String, keep: Vec<String> },
+    /// Has earlier checkpoints give way as for a `Checkpoint`, if that makes room for `bytes`.
+    MakeRoom { volumes: Vec<Origin>, bytes: u64, keep: Vec<String> },
+    /// Like `Checkpoint`, but each copy fills the [`Slot::Incoming`] of the volume's counterpart in `clones`.
+    /// Results in a list that says for each volume whether it is a single file.
+    FillClones { volumes: Vec<Origin>, clones: Vec<Origin> },
 }
 
 /// One volume of a [`Request::PromoteSet`].
@@ -195,7 +205,7 @@ pub(crate) enum KeepReason {
     Replaced,
     /// The volume moved to another node.
     Moved,
-    /// It was a standby.
+    /// It was a standby, or it is a checkpoint. Release 0.4.0 knows no other reason for the latter.
     Standby,
     /// The volume went on without this node, so the copy may have writes that exist nowhere else.
     SetAside,
@@ -213,15 +223,25 @@ pub(crate) struct RetainedData {
     /// When it went out of use.
     pub time: Timestamp,
     pub expires: Option<Timestamp>,
-    /// The point in time of a former standby. All other retained data was live data.
+    /// The point in time of a former standby or a checkpoint. All other retained data was live data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copied: Option<Timestamp>,
     /// As in [`Keep`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_only_copy: bool,
+    /// The token of the checkpoint that has made it, or of the promotion that has displaced it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// Its disk space, if that has been measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
 }
 
 impl RetainedData {
+    pub(crate) fn is_checkpoint(&self) -> bool {
+        self.copied.is_some() && self.token.is_some()
+    }
+
     /// Whether the node may erase it before its time, for lack of space. What a restore has replaced exists
     /// nowhere else, and nobody has asked for its deletion.
     pub(crate) fn gives_way(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The kinds, annotations and conditions through which users back up, restore and move local-path volumes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -48,10 +49,14 @@ pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
 pub(crate) const COPY_OF: &str = "volume.clusterd.io/copy-of";
 /// The annotation of the PVCs and the volume of an unfinished import, with its `NAMESPACE/CLAIM`.
 pub(crate) const IMPORTING: &str = "volume.clusterd.io/importing";
-/// The VolumeOperation annotation that holds a restore back once its copies are complete.
+/// The VolumeOperation annotation that holds a restore back once its copies are complete, and a checkpoint
+/// once it has copied ahead.
 pub(crate) const WAIT: &str = "volume.clusterd.io/wait";
 /// What a pod is told while [`is_held`].
 pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
+/// For how long a node keeps a checkpoint at most, and for how long it keeps the data that a restore with
+/// [`OperationSpec::consume`] has replaced at least.
+pub(crate) const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Whether no further pod may mount the volume for now.
 pub(crate) fn is_held(volume: &PersistentVolume) -> bool {
@@ -151,6 +156,8 @@ pub(crate) enum BackupKind {
     Moved,
     Standby,
     SetAside,
+    /// The result of an [`OperationKind::Checkpoint`].
+    Checkpoint,
 }
 
 /// A request to do something with a PVC's data, once. Deleting it cancels the work.
@@ -183,6 +190,22 @@ pub(crate) struct OperationSpec {
     /// For a restore: the copy of each PVC that is restored, among them `claim`. No other PVC changes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, String>,
+    /// For a restore with `backups`: retained data becomes the live data by a rename where that is possible.
+    /// That needs no time and no free space, and uses the copy up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub consume: bool,
+    /// For a checkpoint: all PVCs to copy, among them `claim`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<String>,
+    /// For a checkpoint: the IDs of earlier checkpoints that must not give way to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub keep: Vec<String>,
+    /// For a clone: the namespace of the original PVCs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_namespace: Option<String>,
+    /// For a clone: the original of each new PVC. `claim` is one of the new PVCs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sources: BTreeMap<String, String>,
     /// The IDs of the pushed images to restore. The default is all that the namespace had at its deletion.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<String>,
@@ -224,6 +247,10 @@ pub(crate) enum OperationKind {
     Failover,
     /// Brings pushed images of the namespace back. It names no PVC.
     RestoreImages,
+    /// Copies PVCs at one point in time, and keeps the copies on their nodes as retained data.
+    Checkpoint,
+    /// Fills new PVCs with the live data of PVCs of another namespace, at one point in time.
+    Clone,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -232,12 +259,32 @@ pub(crate) struct OperationStatus {
     pub phase: Phase,
     /// The current step, the result or the error, for people.
     pub message: String,
+    /// Why it has failed, for the causes that a program may want to handle.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<FailureReason>,
     pub done_bytes: u64,
     /// 0 if the current step has no known size.
     pub total_bytes: u64,
     /// The ID of the backup that was made, or that is restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
+    /// For a checkpoint: the ID of each PVC's copy. A PVC without data has none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<String, String>,
+    /// For a restore with `consume`: the ID of the data that it has replaced in each PVC. The former files of
+    /// a bound path inside another are part of the outer path's.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub replaced: BTreeMap<String, String>,
+    /// For a checkpoint or a clone: the disk space of the data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// For a checkpoint: whether its point in time is fixed, so that pods may change the data again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub captured: bool,
+    /// For a clone: the new PVCs whose original is a single file of its host. Each has that file under the
+    /// name [`crate::volume_worker::job::SINGLE_FILE`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub single_files: Vec<String>,
     /// The node that gets the data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -259,6 +306,12 @@ pub(crate) struct OperationStatus {
     pub paused_millis: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub completion_time: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum FailureReason {
+    /// A node's disk has no room for the copy.
+    NoRoom,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

@@ -23,12 +23,33 @@ const NICENESS_IN_PAUSE: i32 = -10;
 /// Locked while a freeze is requested.
 static MAY_FREEZE: Mutex<bool> = Mutex::new(true);
 
+/// Gives this thread, and those that it starts, a high priority until this is dropped.
+pub(crate) struct Urgency {
+    niceness: i32,
+}
+
+impl Urgency {
+    pub(crate) fn raise() -> io::Result<Self> {
+        let niceness = getpriority_process(None)?;
+
+        // Without the privilege, the work only takes longer.
+        let _ = setpriority_process(None, NICENESS_IN_PAUSE);
+        Ok(Self { niceness })
+    }
+}
+
+impl Drop for Urgency {
+    fn drop(&mut self) {
+        let _ = setpriority_process(None, self.niceness);
+    }
+}
+
 /// Frozen cgroups. They are thawed when this is dropped or its time limit ends, whichever comes first.
 pub(crate) struct Pause {
     cgroups: Vec<PathBuf>,
     started: Instant,
     limit: Duration,
-    niceness: i32,
+    _urgency: Option<Urgency>,
     stop_watchdog: mpsc::Sender<()>,
     watchdog: Option<JoinHandle<()>>,
     /// They keep two jobs from ending each other's pause.
@@ -45,11 +66,7 @@ impl Pause {
         cgroups.dedup();
         let locks = lock(&cgroups)?;
 
-        let niceness = getpriority_process(None)?;
-        if !cgroups.is_empty() {
-            // Without the privilege, the pause only takes longer.
-            let _ = setpriority_process(None, NICENESS_IN_PAUSE);
-        }
+        let urgency = (!cgroups.is_empty()).then(Urgency::raise).transpose()?;
 
         let started = Instant::now();
         let (stop_watchdog, stopped) = mpsc::channel();
@@ -62,8 +79,15 @@ impl Pause {
         })?;
 
         let watchdog = Some(watchdog);
-        let pause =
-            Self { cgroups, started, limit, niceness, stop_watchdog, watchdog, _locks: locks };
+        let pause = Self {
+            cgroups,
+            started,
+            limit,
+            _urgency: urgency,
+            stop_watchdog,
+            watchdog,
+            _locks: locks,
+        };
         pause.freeze()?;
         Ok(pause)
     }
@@ -120,7 +144,6 @@ impl Drop for Pause {
         // The watchdog must not outlive the locks. It may have ended already.
         let _ = self.stop_watchdog.send(());
         let _ = self.watchdog.take().map(JoinHandle::join);
-        let _ = setpriority_process(None, self.niceness);
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) const SINGLE_FILE: &str = ".clusterd-single-file";
 pub(crate) const DAMAGE_FOUND: &str = "the backup repository is damaged";
 /// The start of the error of a job that could not reach the repository. It says nothing about the backups.
 pub(crate) const UNREACHABLE: &str = "cannot reach the backup repository";
+/// The start of the error of a job that would have left too little free space.
+pub(crate) const DISK_FULL: &str = "the disk is too full";
 
 /// The work of one child process.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -43,6 +45,8 @@ pub(crate) enum Job {
     /// Finishes or discards an interrupted `Receive`. Results in a [`Copied`], and fails if the replica has
     /// never been complete.
     Settle { replica: PathBuf },
+    /// Copies one point in time of some directories within their node. Results in a [`Checkpointed`].
+    Checkpoint(Checkpoint),
     /// Results in the [`Seed`] of a new repository with this one's password, and stores nothing.
     Seed { repository: Repository },
     /// Results in all complete [`Backup`]s.
@@ -58,6 +62,26 @@ pub(crate) enum Job {
     /// Makes the repository's index list only the data that exists, so that backups store lost data again. No
     /// other job of this cluster may use the repository meanwhile.
     RebuildIndex { repository: Repository, cluster: String },
+}
+
+/// What a `Checkpoint` job copies, and where to.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Checkpoint {
+    /// They have no cgroups, because pods may come and go while the job copies ahead.
+    pub sources: Vec<Source>,
+    /// The directory to create for each source, on the disk of its scratch directory.
+    pub targets: Vec<PathBuf>,
+    /// The file in which the caller lists the freezer cgroups of each source, as JSON, before it lets the job
+    /// catch up.
+    pub cgroups_file: PathBuf,
+}
+
+/// The complete copies of a `Checkpoint` job.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Checkpointed {
+    pub time: Timestamp,
+    /// The disk space of each source.
+    pub bytes: Vec<u64>,
 }
 
 /// How a backup is made.

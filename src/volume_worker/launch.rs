@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 
@@ -66,7 +65,7 @@ fn start_command(mut command: Command, order: &Order, input: Frames) -> io::Resu
     let child = command.process_group(0).spawn()?;
 
     let running = Running {
-        process: Some(Process { child, cgroups: worker::cgroups(&order.job) }),
+        process: Some(Process { child, job: Some(order.job.clone()) }),
         forwarding: forward(request, input, to_worker).boxed().fuse(),
         shortage: wait_for_shortage(&order.job),
         output: FramedRead::new(from_worker, FrameDecoder),
@@ -117,7 +116,7 @@ impl Running {
         match frame {
             Some(Ok(last @ (Frame::Done(_) | Frame::Failed(_)))) => {
                 // The worker has thawed the pods, and another job may have frozen them since.
-                let process = Process { cgroups: Vec::new(), ..self.process.take()? };
+                let process = Process { job: None, ..self.process.take()? };
                 let _ = process.stop().await;
                 Some(last)
             }
@@ -144,7 +143,8 @@ impl Drop for Running {
 
 struct Process {
     child: Child,
-    cgroups: Vec<PathBuf>,
+    /// The job whose pods may have to be thawed.
+    job: Option<Job>,
 }
 
 impl Process {
@@ -168,8 +168,8 @@ impl Process {
     }
 
     fn thaw(&self) {
-        for cgroup in &self.cgroups {
-            if let Err(error) = freezer::thaw(cgroup) {
+        for cgroup in self.job.iter().flat_map(worker::cgroups) {
+            if let Err(error) = freezer::thaw(&cgroup) {
                 tracing::warn!(cgroup = %cgroup.display(), "cannot thaw a pod: {error}");
             }
         }

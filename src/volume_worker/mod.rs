@@ -9,12 +9,14 @@
 //! | [`job`], [`launch`], [`worker`] | what can be asked, starting the process, and its entry point |
 //! | [`channel`], [`frames`] | the messages between the leader, a node and the process |
 //! | [`capture`], [`freezer`] | one point in time of a pod's volumes, with a short pause |
+//! | `checkpoint` | a copy on the same node, most of which is made ahead |
 //! | [`restic`] | backups, restores and the repository's upkeep |
 //! | [`transfer`] | standbys and moves |
 //! | [`tree`], [`lineage`] | a volume's files, and where its data has come from |
 
 pub(crate) mod capture;
 pub(crate) mod channel;
+mod checkpoint;
 pub(crate) mod creation;
 mod deadline;
 pub(crate) mod frames;

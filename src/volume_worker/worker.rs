@@ -12,7 +12,7 @@ use super::channel::{Input, Output};
 use super::frames::Frame;
 use super::job::{Job, Order};
 use super::tree::space;
-use super::{deadline, freezer, limits, restic, transfer};
+use super::{checkpoint, deadline, freezer, limits, restic, transfer};
 
 pub(crate) const COMMAND: &str = "volume-worker";
 const DEADLINE_CHECK_MILLIS: i32 = 10_000;
@@ -35,9 +35,9 @@ fn serve(output: &Output) -> anyhow::Result<Frame> {
     let Order { job, reserve } = input.read_order()?;
     space::set_reserve(reserve);
 
-    let cgroups = cgroups(&job);
+    let supervised = job.clone();
     let caller = output.clone();
-    std::thread::Builder::new().spawn(move || supervise(&cgroups, &caller))?;
+    std::thread::Builder::new().spawn(move || supervise(&supervised, &caller))?;
 
     run(job, input, output)
 }
@@ -73,6 +73,9 @@ fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
         Job::Receive { replicas } => {
             Frame::done(&transfer::receive(&replicas, &mut input, &mut output.clone())?)
         }
+        Job::Checkpoint(job) => {
+            Frame::done(&checkpoint::run(&job, &mut input, &mut output.clone())?)
+        }
         Job::Settle { replica } => Frame::done(&transfer::settle(&replica)?),
     };
     Ok(done?)
@@ -85,6 +88,10 @@ pub(super) fn cgroups(job: &Job) -> Vec<PathBuf> {
             volumes.iter().flat_map(|it| it.source.cgroups.clone()).collect()
         }
         Job::Send { sources } => sources.iter().flat_map(|it| it.cgroups.clone()).collect(),
+        // Without the complete file, the job has frozen nothing.
+        Job::Checkpoint(job) => {
+            checkpoint::read_cgroups(&job.cgroups_file).unwrap_or_default().concat()
+        }
         _ => Vec::new(),
     }
 }
@@ -104,13 +111,13 @@ fn wait_for_caller() -> Result<(), deadline::Overdue> {
 }
 
 /// Ends this process with its caller or at its deadline, whatever it is doing.
-fn supervise(cgroups: &[PathBuf], output: &Output) {
+fn supervise(job: &Job, output: &Output) {
     let waited = wait_for_caller();
 
     freezer::forbid_freezing();
-    for cgroup in cgroups {
+    for cgroup in cgroups(job) {
         // Nobody is left to hear of a failure.
-        let _ = freezer::thaw(cgroup);
+        let _ = freezer::thaw(&cgroup);
     }
 
     if let Err(overdue) = waited {

@@ -30,6 +30,7 @@ mod stack;
 mod storage_class;
 mod storage_protection;
 mod toleration_seconds;
+mod volume_clone;
 pub(crate) mod webhook;
 
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use super::{
     Plugin, backup_hooks, certificates, device_claims, drain, federation, helm, ingress_class,
     limit_ranger, namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security,
     pod_topology, priority, restorer, runtime_class, service_account, stack, storage_class,
-    storage_protection, toleration_seconds,
+    storage_protection, toleration_seconds, volume_clone,
 };
 use crate::api::authz::Authorizer;
 use crate::api::authz::rbac::Rbac;
@@ -50,6 +50,7 @@ pub fn plugins(
         Arc::new(federation::PropagatedWorkloads(objects())),
         Arc::new(backup_hooks::BackupHookAccess(authorizer.clone())),
         Arc::new(restorer::RestoreAuthor(authorizer.clone())),
+        Arc::new(volume_clone::VolumeCloneAccess(authorizer.clone())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(stack::StackAuthor(authorizer.clone())),
         Arc::new(drain::DrainAuthor(authorizer.clone())),

@@ -46,6 +46,7 @@ pub(super) enum Work {
     Standby,
     RestoreOrMove,
     RestoreTest,
+    Checkpoint,
 }
 
 impl Work {
@@ -55,7 +56,7 @@ impl Work {
             // restic needs far more memory than a copy between nodes.
             Self::Backup | Self::RestoreOrMove | Self::RestoreTest => 2,
             Self::Slow => 3,
-            Self::Standby => 4,
+            Self::Standby | Self::Checkpoint => 4,
         }
     }
 }
@@ -198,7 +199,7 @@ pub(super) enum Answer {
 
 impl Call {
     /// Reads up to the result, and passes data on to `other`.
-    async fn finish(
+    pub async fn finish(
         &mut self,
         other: Option<mpsc::Sender<io::Result<Bytes>>>,
         on_progress: OnProgress<'_>,
@@ -214,6 +215,26 @@ impl Call {
                 }
             }
         }
+    }
+
+    /// Lets a job go on that waits for the leader.
+    pub async fn signal(&mut self) {
+        // If the job has ended, its own result says why.
+        self.input.send(Frame::Data(Bytes::new()).encode()).await.ok();
+    }
+
+    /// Waits until the job reports that it has finished a step.
+    pub async fn await_signal(&mut self, on_progress: OnProgress<'_>) -> Result<()> {
+        match self.next(on_progress).await? {
+            Answer::Data(_) => Ok(()),
+            Answer::Done(_) => Err(disconnected(&self.peer, "it ended the job early")),
+        }
+    }
+
+    /// Returns the error of a job that should be waiting for [`Self::signal`].
+    pub async fn await_failure(&mut self) -> Error {
+        let answer = self.next(&|_| ()).await;
+        answer.err().unwrap_or_else(|| disconnected(&self.peer, "it did not wait"))
     }
 
     pub async fn next(&mut self, on_progress: OnProgress<'_>) -> Result<Answer> {

@@ -1,6 +1,7 @@
 //! Why work on a volume's data fails. The messages are for the owner of the PVC.
 
 use std::io;
+use std::path::PathBuf;
 
 use indicatif::DecimalBytes;
 
@@ -9,7 +10,7 @@ use crate::model::volume_names::InvalidHandle;
 use crate::model::volume_operations::WAIT;
 use crate::object::Status;
 use crate::object::restore_testing::BUDGET;
-use crate::volume_worker::job::{DAMAGE_FOUND, UNREACHABLE};
+use crate::volume_worker::job::{DAMAGE_FOUND, DISK_FULL, UNREACHABLE};
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
@@ -70,6 +71,8 @@ pub(super) enum Error {
     ClaimReplaced(String),
     #[error("PVC {0:?} already exists: choose another name, or restore that PVC in place")]
     ClaimExists(String),
+    #[error("PVC {0:?} already has a volume: delete it, or give the clone another name")]
+    CloneExists(String),
     #[error("PVC {0:?} got no volume: see its events")]
     NotProvisioned(String),
     #[error("PVC {0:?} is deleted with its pod, so its data cannot be replaced or moved")]
@@ -108,6 +111,19 @@ pub(super) enum Error {
 
     #[error("the data of PVC {claim:?} is missing on node {node}, so it was not copied")]
     DataMissing { claim: String, node: String },
+    #[error(
+        "the copy needs {} MiB on node {node}, which has room for {} MiB above its eviction \
+         threshold: free some space there",
+        .needed.div_ceil(1 << 20), .room >> 20
+    )]
+    NoRoomBesideData { node: String, needed: u64, room: u64 },
+    #[error(
+        "the checkpoint of PVC {0:?} was interrupted before it was on the disk, and the data may \
+         have changed since"
+    )]
+    CheckpointLost(String),
+    #[error("{0:?} is another file system, whose files cannot be copied with the directory above")]
+    MountedInside(PathBuf),
     #[error("the data of PVC {0:?} may be outdated: see its condition DataCurrent")]
     NotCurrent(String),
     #[error(
@@ -169,6 +185,18 @@ impl Error {
     /// Whether a job could not reach the repository. Like damage, this arrives only as text.
     pub(super) fn shows_outage(&self) -> bool {
         matches!(self, Self::Job { message, .. } if message.contains(UNREACHABLE))
+    }
+
+    /// Whether a node has no room for a copy. A job's lack of room arrives only as text.
+    pub(super) fn shows_full_disk(&self) -> bool {
+        match self {
+            Self::Refused(Refusal::NoRoom { .. }) | Self::NoRoomBesideData { .. } => true,
+            Self::Job { message, .. } => {
+                let of_kernel = io::Error::from_raw_os_error(libc::ENOSPC).to_string();
+                message.contains(DISK_FULL) || message.contains(&of_kernel)
+            }
+            _ => false,
+        }
     }
 
     /// Whether a restart of a node or a change of the leader can cause it.

@@ -43,12 +43,21 @@ pub(super) enum Lane {
     CleanUp,
     RestoreTest,
     Size,
+    /// Only operations use it.
+    Checkpoint,
     /// The records of the live data. Jobs of the other lanes enter it briefly, so it comes last.
     Lineage,
 }
 
-const LANES: [Lane; 6] =
-    [Lane::Backup, Lane::Standby, Lane::CleanUp, Lane::RestoreTest, Lane::Size, Lane::Lineage];
+const LANES: [Lane; 7] = [
+    Lane::Backup,
+    Lane::Standby,
+    Lane::CleanUp,
+    Lane::RestoreTest,
+    Lane::Size,
+    Lane::Checkpoint,
+    Lane::Lineage,
+];
 
 /// A background job, and the PVCs that it works on.
 #[derive(Clone)]

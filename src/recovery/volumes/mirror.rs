@@ -177,7 +177,8 @@ fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec 
         Place::Directory => BackupSpec { kind: BackupKind::SetAside, ..common },
         Place::Standby => BackupSpec { kind: BackupKind::Standby, ..common },
         Place::Retained { reason, expires, .. } => {
-            BackupSpec { kind: kind_of(reason), expires, ..common }
+            let kind = if copy.is_checkpoint { BackupKind::Checkpoint } else { kind_of(reason) };
+            BackupSpec { kind, expires, bytes: copy.retained_bytes, ..common }
         }
         Place::Repository { is_manual, bytes, .. } => {
             let kind = if is_manual { BackupKind::Manual } else { BackupKind::Scheduled };

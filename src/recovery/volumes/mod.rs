@@ -2,7 +2,8 @@
 //!
 //! A volume's *live data* is the directory that its pods use. A *backup* is its files at one time in the
 //! repository, and a *standby* is its asynchronous replica on another node. *Retained data* is replaced or
-//! deleted data that a node keeps for a while. *Copy* is only the general word for any of these four.
+//! deleted data that a node keeps for a while. A *checkpoint* is retained data that was copied from the live
+//! data on request. *Copy* is only the general word for any of these.
 //!
 //! Every copy of a volume carries its [lineage](crate::volume_worker::lineage). The [`planner`] sees all
 //! copies and makes every decision to promote, overwrite or erase one. The rest of this folder, which runs on

@@ -11,6 +11,8 @@
 //! The directories are always listed as of one moment. So the pause is left out only if all were quiet at
 //! once, and not if each was quiet while a pod wrote to another.
 
+mod ahead;
+mod arrange;
 mod mappings;
 mod patch;
 mod snapshot;
@@ -55,6 +57,14 @@ enum Error {
     Thawed,
     #[error("too much data is new to copy it in a pause")]
     TooMuchNewData,
+}
+
+/// How the first attempt at a point in time begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    WhileRunning,
+    /// The files have been staged before, and somebody waits.
+    WithPause,
 }
 
 /// The state of a job's directories before the caller reads their files.
@@ -133,7 +143,8 @@ fn has_room(source: &Source, bytes: u64) -> bool {
 impl Baselines {
     /// Lists the directories, and sets the job's deadline by their size.
     pub(crate) fn take(sources: &[Source]) -> io::Result<Self> {
-        let baselines = Self::list(sources)?;
+        let has_pods = sources.iter().any(|source| !source.cgroups.is_empty());
+        let baselines = Self::list(sources, has_pods)?;
         let bytes = baselines.new_bytes();
         if sources.iter().all(|source| has_room(source, bytes)) {
             return Ok(baselines);
@@ -143,10 +154,10 @@ impl Baselines {
         drop(baselines);
         #[expect(clippy::disallowed_methods, reason = "a worker process has no runtime")]
         std::thread::sleep(DIRECT_WRITE_MAX);
-        Self::list(sources)
+        Self::list(sources, has_pods)
     }
 
-    fn list(sources: &[Source]) -> io::Result<Self> {
+    fn list(sources: &[Source], has_pods: bool) -> io::Result<Self> {
         let cgroups: Vec<_> = sources.iter().flat_map(|it| it.cgroups.clone()).collect();
         let moment = Timestamp::now();
 
@@ -156,7 +167,7 @@ impl Baselines {
         let mut volumes = Vec::new();
         for source in sources {
             let root = Root::open_source(&source.directory)?;
-            let survey = Survey::first(&root, !cgroups.is_empty(), moment)?;
+            let survey = Survey::first(&root, has_pods, moment)?;
             volumes.push(Baseline { root, survey, stage: Stage::new(source) });
         }
 
@@ -172,17 +183,27 @@ impl Baselines {
     /// Fixes the point in time. It uses the directory `staged` in each scratch directory.
     pub(crate) fn capture(mut self) -> io::Result<PointInTime> {
         self.volumes.iter().try_for_each(|volume| volume.stage.create_directory())?;
+        let paused = self.fix_point_in_time(Start::WhileRunning)?;
+        self.into_point_in_time(paused)
+    }
+
+    /// Returns the longest pause. The pods may change the directories from then on.
+    fn fix_point_in_time(&mut self, start: Start) -> io::Result<Duration> {
         let mut paused = Duration::ZERO;
 
         for attempt in 1..=ATTEMPTS {
-            self.copy_while_running()?;
-            if self.quiet_at().is_some() {
-                break;
+            if attempt > 1 || start == Start::WhileRunning {
+                self.copy_while_running()?;
+                if self.quiet_at().is_some() {
+                    break;
+                }
             }
 
             self.volumes.iter().try_for_each(|volume| volume.stage.flush())?;
             let pause = Pause::begin(&self.cgroups, PAUSE_MAX)?;
-            let mut obstacle = self.copy_in_pause(&pause, attempt == ATTEMPTS)?;
+            let freezes_nothing = start == Start::WithPause && self.cgroups.is_empty();
+            let mut obstacle =
+                self.copy_in_pause(&pause, attempt == ATTEMPTS || freezes_nothing)?;
             let was_overdue = pause.is_overdue();
             paused = paused.max(pause.elapsed());
             drop(pause);
@@ -199,6 +220,11 @@ impl Baselines {
             }
         }
 
+        Ok(paused)
+    }
+
+    /// Finishes the staged copies of a point in time that has been fixed.
+    pub(crate) fn into_point_in_time(self, paused: Duration) -> io::Result<PointInTime> {
         let mut volumes = Vec::new();
         for Baseline { survey, mut stage, .. } in self.volumes {
             stage.copy_from_snapshot(&survey)?;
@@ -240,7 +266,7 @@ impl Baselines {
                 survey.find_mappings()?;
                 stage.remove_unused(survey)?;
                 for index in survey.files_to_copy() {
-                    stage.copy_live(root, survey, index)?;
+                    stage.copy_live(root, survey, index, 1)?;
                 }
             }
 
@@ -253,7 +279,7 @@ impl Baselines {
     }
 
     /// Returns what kept this pause from giving a point in time, if anything did.
-    fn copy_in_pause(&mut self, pause: &Pause, is_last_attempt: bool) -> io::Result<Option<Error>> {
+    fn copy_in_pause(&mut self, pause: &Pause, may_copy_much: bool) -> io::Result<Option<Error>> {
         self.moment = Timestamp::now();
         for Baseline { root, survey, stage } in &mut self.volumes {
             if stage.take_snapshot(self.moment) {
@@ -267,7 +293,7 @@ impl Baselines {
         }
         deadline::allow(self.volumes.iter().map(Baseline::size));
 
-        if !is_last_attempt && self.has_much_new_data() {
+        if !may_copy_much && self.has_much_new_data() {
             return Ok(Some(Error::TooMuchNewData));
         }
 

@@ -19,7 +19,7 @@ use crate::volume_worker::tree::{At, Entry, Root, Stamp, space};
 
 const COPYING: &str = "make a temporary copy of";
 /// The pods are not using their cores meanwhile. More threads would only wait for the memory.
-const THREADS_IN_PAUSE: u64 = 4;
+pub(super) const THREADS_IN_PAUSE: u64 = 4;
 
 pub(super) struct Stage {
     directory: PathBuf,
@@ -95,6 +95,7 @@ impl Stage {
         root: &Root,
         survey: &Survey,
         index: usize,
+        threads: u64,
     ) -> io::Result<()> {
         let entry = &survey.walk.listing[index];
         if self.is_exact(entry) || self.subvolume.is_some() {
@@ -107,7 +108,7 @@ impl Stage {
 
         let copy = self.open_copy(entry, exact_for).at(COPYING, &path)?;
         if !self.reflink(&source, &copy) {
-            patch(&source, &copy, entry.metadata.size, 1).at(COPYING, &path)?;
+            patch(&source, &copy, entry.metadata.size, threads).at(COPYING, &path)?;
         }
         Ok(())
     }
@@ -140,6 +141,10 @@ impl Stage {
         }
 
         Ok(Stamp::of(&source).at("inspect", &path)? == entry.stamp)
+    }
+
+    pub(super) fn sync_disk(&self) -> io::Result<()> {
+        rustix::fs::syncfs(Root::open(&self.directory)?).at("sync the disk of", &self.directory)
     }
 
     pub(super) fn flush(&self) -> io::Result<()> {

@@ -24,7 +24,7 @@ pub(super) struct Survey {
     /// For each entry, whether it is a regular file that may have changed since the first walk.
     pub needs_copy: Vec<bool>,
     mapped: HashSet<u64>,
-    has_pods: bool,
+    pub has_pods: bool,
     /// tmpfs never writes pages back, so a mapped file there cannot be settled.
     is_in_memory: bool,
 }

@@ -284,7 +284,7 @@ impl<'a> BackupJob<'a> {
         let contents = contents(Pass::View, &capture.listing, capture.size);
         let mut command = self.prepare(number, &contents, &capture.listing, parent)?;
         command.args(["--ignore-inode", "--ignore-ctime", "--time", &snapshots::format_time(time)]);
-        view::build(capture, &self.directory(number, Pass::View).join(VOLUME), parent.is_some())?;
+        capture.build_tree(&self.directory(number, Pass::View).join(VOLUME), parent.is_some())?;
 
         let saved = self.save(command)?;
         let id = saved.gap.map_or(Ok(saved.id), Err)?;

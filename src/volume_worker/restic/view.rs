@@ -5,9 +5,7 @@
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{fs, io};
 
 use serde::Deserialize;
 
@@ -16,42 +14,6 @@ use super::process::Event;
 use super::program::Restic;
 use super::snapshots::VOLUME;
 use crate::volume_worker::capture::Capture;
-use crate::volume_worker::tree::{At, Root, space};
-
-/// Fills the empty `directory`. `has_parent` says whether restic will compare it with a live snapshot.
-pub(super) fn build(capture: &Capture, directory: &Path, has_parent: bool) -> io::Result<()> {
-    let listing = &capture.listing;
-    let root = Root::open(directory)?;
-    let has_nanos = fs::metadata(directory).at("inspect", directory)?.ctime_nsec() != 0;
-    space::require(&root, 0, listing.entries().len() as u64).at("fill", directory)?;
-
-    for index in listing.indices().skip(1) {
-        let path = listing.path(index);
-        if let Some(first) = listing[index].first_link() {
-            root.link(&listing.path(first), &path)?;
-        } else if let Some(staged) = capture.staged(index) {
-            root.move_in(&staged, &path)?;
-        } else {
-            root.create(&path, &listing[index].metadata)?;
-        }
-    }
-
-    for index in listing.indices().rev() {
-        let mut metadata = listing[index].metadata.clone();
-
-        // Data can change while the size and the time do not, and restic would then take a staged file for a
-        // placeholder. So its time is off by the smallest step that the file system keeps.
-        if has_parent && capture.staged(index).is_some() {
-            if has_nanos {
-                metadata.modified_nanos ^= 1;
-            } else {
-                metadata.modified_seconds = metadata.modified_seconds.saturating_add(1);
-            }
-        }
-        root.set_metadata(&listing.path(index), &metadata)?;
-    }
-    Ok(())
-}
 
 /// A line of `restic diff --json`.
 #[derive(Deserialize)]

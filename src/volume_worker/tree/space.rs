@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use parking_lot::Mutex;
 
-use crate::volume_worker::job::Reserve;
+use crate::volume_worker::job::{DISK_FULL, Reserve};
 
 /// A worker process runs one job.
 static RESERVE: Mutex<Reserve> = Mutex::new(Reserve { bytes: 0, inodes: 0 });
@@ -13,12 +13,12 @@ static RESERVE: Mutex<Reserve> = Mutex::new(Reserve { bytes: 0, inodes: 0 });
 #[derive(Debug, thiserror::Error)]
 enum Shortage {
     #[error(
-        "the disk is too full: {} MiB are free, of which {} MiB must stay free, and the \
+        "{DISK_FULL}: {} MiB are free, of which {} MiB must stay free, and the \
          copy needs at least {} MiB more; free some space on the node",
         .free >> 20, .reserve >> 20, .needed.div_ceil(1 << 20)
     )]
     Bytes { free: u64, reserve: u64, needed: u64 },
-    #[error("the disk is too full: only {free} inodes are free; remove some files on the node")]
+    #[error("{DISK_FULL}: only {free} inodes are free; remove some files on the node")]
     Inodes { free: u64 },
 }
 

@@ -47,7 +47,15 @@ export interface VolumeBackup extends KubeObject {
     id: string;
     claim: string;
     volume: string;
-    type: "Scheduled" | "Manual" | "Deleted" | "Replaced" | "Moved" | "Standby" | "SetAside";
+    type:
+      | "Scheduled"
+      | "Manual"
+      | "Deleted"
+      | "Replaced"
+      | "Moved"
+      | "Standby"
+      | "SetAside"
+      | "Checkpoint";
     time: string;
     node: string;
     bytes?: number;

@@ -143,6 +143,8 @@ fn kind_name(kind: OperationKind) -> &'static str {
         OperationKind::Move => "move",
         OperationKind::Failover => "failover",
         OperationKind::RestoreImages => "restore-images",
+        OperationKind::Checkpoint => "checkpoint",
+        OperationKind::Clone => "clone",
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) async fn fills<'a>(
     Ok(fills)
 }
 
-async fn fill<'a>(
+pub(super) async fn fill<'a>(
     run: &Run,
     key: ObjectKey,
     source: &'a DataCopy,

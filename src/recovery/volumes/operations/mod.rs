@@ -3,6 +3,8 @@
 //! An operation can be repeated from its start at any point, as it is by a new leader. Its choices are in its
 //! status before it acts on them, and [`switch`] finds out what has been done.
 
+mod checkpoint;
+mod cloning;
 mod destination;
 mod earlier_namespace;
 mod relocate;
@@ -147,6 +149,7 @@ async fn attempt_with_retries(run: &Run) -> Result<String> {
     loop {
         match attempt(run).await {
             Err(error) if error.is_transient() && retry.failures() < RETRIES_MAX => {
+                run.update(|status| status.waiting = false);
                 run.step(format!("retrying: {error}"));
                 retry.sleep().await;
             }
@@ -164,6 +167,8 @@ async fn attempt(run: &Run) -> Result<String> {
     match run.spec().kind {
         OperationKind::Backup => back_up(run).await,
         OperationKind::Restore | OperationKind::Undelete => restore::restore(run).await,
+        OperationKind::Checkpoint => checkpoint::checkpoint(run).await,
+        OperationKind::Clone => cloning::clone_volumes(run).await,
         OperationKind::Move => relocate::move_volumes(run).await,
         OperationKind::Failover => relocate::fail_over(run).await,
         OperationKind::RestoreImages => {

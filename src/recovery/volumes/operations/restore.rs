@@ -48,6 +48,7 @@ pub(super) async fn restore(run: &Run) -> Result<String> {
         && switch.is_promoted(run.uid()).await?
     {
         switch.commit(KeepReason::SetAside).await?;
+        note_replaced(&switch).await?;
         return Ok(describe(&switch));
     }
 
@@ -289,6 +290,7 @@ async fn carry_out(
         clear_mark(run, volume, plan.source.time).await?;
     }
     switch.begin_generations(arrivals).await?;
+    note_replaced(&switch).await?;
     warn_of_outdated_standby(&switch);
 
     for claim in &plan.left_deleted {
@@ -300,6 +302,20 @@ async fn carry_out(
 
     let time = time::seconds(plan.source.time);
     Ok(format!("{} from {} of {time}", describe(&switch), plan.source.id))
+}
+
+/// Names the replaced data in the status of a restore that has used up its source, so that it can be undone.
+async fn note_replaced(switch: &Switch<'_>) -> Result<()> {
+    let run = switch.run;
+    if !run.spec().consume {
+        return Ok(());
+    }
+
+    survey::read_inventory(&run.state, &switch.target).await?;
+    let kept = run.state.catalog.inventory_of(&switch.target).kept.into_iter();
+    let replaced = kept.filter(|copy| copy.token.as_deref() == Some(run.uid()));
+    run.update(|status| status.replaced = replaced.map(|it| (it.origin.claim, it.id)).collect());
+    Ok(())
 }
 
 /// Records a real restore of a sound backup as the PVC's latest restore test.

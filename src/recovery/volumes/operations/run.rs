@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::{Mutex, watch};
 
 use crate::client::{PatchKind, WriteOptions};
-use crate::model::volume_operations::WAIT;
+use crate::model::volume_operations::{FailureReason, WAIT};
 use crate::model::volume_operations::{OperationSpec, OperationStatus, Phase, VolumeOperation};
 use crate::object::Status;
 use crate::object::storage_class::BY_ADMINISTRATOR;
@@ -167,6 +167,8 @@ impl Run {
         }
 
         let phase = if result.is_ok() { Phase::Succeeded } else { Phase::Failed };
+        let reason =
+            result.as_ref().is_err_and(Error::shows_full_disk).then_some(FailureReason::NoRoom);
         let message = result.unwrap_or_else(|error| error.to_string());
 
         if let Some(claim) = self.state.caches.claims.get_by_key(&self.claim()) {
@@ -178,6 +180,8 @@ impl Run {
         self.step(message);
         self.update(|status| {
             status.phase = phase;
+            status.reason = reason;
+            status.waiting = false;
             status.completion_time = Some(self.state.clock.now());
         });
 

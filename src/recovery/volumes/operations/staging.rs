@@ -30,6 +30,15 @@ fn usable_as_is(run: &Run, source: &DataCopy, volume: &Origin, target: &str) -> 
         {
             Some(Candidate::Kept(source.id.clone()))
         }
+        // An interrupted restore into a bound path erases its copy, which therefore must not be the only one.
+        Place::Retained { .. }
+            if run.spec().consume
+                && source.origin.handle == volume.handle
+                && volume.host_path.is_none()
+                && !volume.enforce_size =>
+        {
+            Some(Candidate::Kept(source.id.clone()))
+        }
         Place::Standby if source.origin.handle == volume.handle => {
             Some(Candidate::Slot(Slot::Replica))
         }

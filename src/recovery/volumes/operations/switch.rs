@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::run::Run;
 use crate::model::storage::is_ephemeral;
 use crate::model::volume_copies::{Candidate, KeepReason, Promotion, Request};
-use crate::model::volume_operations::{HELD_BY, OperationKind, is_held};
+use crate::model::volume_operations::{CHECKPOINT_LIFETIME, HELD_BY, OperationKind, is_held};
 use crate::reconcile::{CachedPod, Object};
 use crate::recovery::volumes::commit::{Decision, PodDeletion, delete_pod, scheduled_pods};
 use crate::recovery::volumes::error::{Error, Result};
@@ -199,7 +199,12 @@ impl<'a> Switch<'a> {
         for (volume, from) in self.volumes.iter().zip(candidates) {
             let reason = if volume.node() == self.target { replaced } else { KeepReason::SetAside };
             let volume = volume.refresh(&state.client).await?.origin;
-            members.push(Promotion { displaced: state.keep(&volume, reason), volume, from });
+            let mut displaced = state.keep(&volume, reason);
+            if self.run.spec().consume {
+                displaced.seconds =
+                    displaced.seconds.map(|it| it.max(CHECKPOINT_LIFETIME.as_secs()));
+            }
+            members.push(Promotion { displaced, volume, from });
         }
 
         // The copies of a move are final, so they may differ in time, and no pod sees them before the commit.

@@ -34,6 +34,9 @@ pub struct DataCopy {
     pub is_reachable: bool,
     /// See [`Directory::stale_lineage`].
     pub stale_lineage: Option<Box<Lineage>>,
+    pub is_checkpoint: bool,
+    /// The disk space of retained data, if its node has measured that.
+    pub retained_bytes: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +80,8 @@ impl DataCopy {
         let place =
             Place::Retained { reason: kept.reason, expires: kept.expires, is_point_in_time };
 
-        Self::new(&kept.id, node, place, &kept.origin, kept.copied.unwrap_or(kept.time))
+        let copy = Self::new(&kept.id, node, place, &kept.origin, kept.copied.unwrap_or(kept.time));
+        Self { is_checkpoint: kept.is_checkpoint(), retained_bytes: kept.bytes, ..copy }
     }
 
     pub fn standby(node: &str, standby: &StandbyCopy) -> Self {
@@ -101,6 +105,8 @@ impl DataCopy {
             time,
             is_reachable: true,
             stale_lineage: None,
+            is_checkpoint: false,
+            retained_bytes: None,
         }
     }
 
@@ -271,6 +277,9 @@ impl fmt::Display for DataCopy {
         match &self.place {
             Place::Directory => write!(out, "{id} (the directory on node {node}")?,
             Place::Standby => write!(out, "{id} (the standby of {time} on node {node}")?,
+            Place::Retained { .. } if self.is_checkpoint => {
+                write!(out, "{id} (a checkpoint of {time} on node {node}")?
+            }
             Place::Retained { reason, .. } => {
                 write!(out, "{id} ({reason:?} at {time} on node {node}")?
             }

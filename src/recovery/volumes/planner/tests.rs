@@ -36,6 +36,8 @@ fn deleted(claim: &str, second: i64) -> DataCopy {
         time: Timestamp::from_second(second).unwrap(),
         is_reachable: true,
         stale_lineage: None,
+        is_checkpoint: false,
+        retained_bytes: None,
     }
 }
 

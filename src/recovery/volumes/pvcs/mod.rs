@@ -208,6 +208,7 @@ async fn run_job(state: Arc<State>, claim: ObjectKey, job: LaneJob) -> Result<()
             Some(volume) => size::measure(&state, &volume).await.map(drop),
             None => Ok(()),
         },
+        Lane::Checkpoint => Ok(()),
         Lane::Lineage => lineage::review(&state, &claim).await,
     }
 }

@@ -288,6 +288,8 @@ impl Disk {
             expires: keep.seconds.map(|seconds| self.now + Duration::from_secs(seconds)),
             copied,
             is_only_copy: keep.is_only_copy,
+            token: None,
+            bytes: None,
         };
         self.kept.push((copy, data.writes));
     }

@@ -62,6 +62,11 @@ impl Call {
         std::future::pending().await
     }
 
+    /// Makes `input` the frames that the next job reads, and returns the leader's frames instead.
+    pub fn replace_input(&self, input: mpsc::Receiver<Frame>) -> Option<mpsc::Receiver<Frame>> {
+        self.from_leader.lock().replace(input)
+    }
+
     /// Waits for something that is safe to drop, and fails if the call is cancelled first.
     pub async fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         tokio::select! {

@@ -94,7 +94,7 @@ pub(super) fn mounted_inside(storage: &Path, path: &Path) -> Result<Vec<PathBuf>
         .collect())
 }
 
-fn is_single_file(copy: &Path) -> Result<bool> {
+pub(super) fn is_single_file(copy: &Path) -> Result<bool> {
     Ok(store::entries(copy)? == [copy.join(SINGLE_FILE)])
 }
 
@@ -181,7 +181,7 @@ pub(super) async fn replace(
     let store = &kubelet.volumes.copies;
     let place = volume.clone();
     let provenance = store.with_lock(move |store| description::provenance(store, &place)).await?;
-    let displaced = displaced.map(|keep| provenance.into_retained(keep, kubelet.clock.now()));
+    let displaced = displaced.map(|keep| provenance.displaced_by(token, keep, kubelet.clock.now()));
     let token = token.to_owned();
     let plan = Plan { token, target, is_file, work, is_ready: false, displaced, was_intact };
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::Call;
 use super::linked;
-use super::{description, inventory, promotion, space};
+use super::{checkpoints, description, inventory, promotion, space};
 use crate::model::local_path::DRIVER;
 use crate::model::volume_copies::{Keep, LiveData, Slot};
 use crate::model::volume_names::VolumeHandle;
@@ -182,6 +182,9 @@ pub(in crate::runtime::volumes) async fn remove(
         let incoming = store.slot_dir(Slot::Incoming, &handle);
         if keep.is_none() && !store.is_pinned(&incoming) {
             store.discard(&incoming)?;
+        }
+        if keep.is_none() {
+            checkpoints::discard_all(store, &handle)?;
         }
         description::forget(store, &handle)
     });

@@ -6,6 +6,7 @@
 //! | `reading`, `hooks`, `readers` | copies of live data, which pods may be using |
 //! | `slots`, `replacement` | the filling of slots, and their promotion to live data |
 //! | `live`, `description` | the locks and retirement of live data, and the record of its lineage |
+//! | `checkpoints` | copies of live data that stay on the node, or become clones |
 //! | `restore_test` | backups that are restored into scratch space |
 //! | `inventory` | what the node tells the leader about its data |
 //! | `store`, `promotion` | the directories, and the renames between them |
@@ -13,6 +14,7 @@
 //! | `upkeep`, `space` | recovery after a crash, the room for copies, and their removal |
 
 mod call;
+mod checkpoints;
 pub(super) mod description;
 mod hooks;
 mod image;

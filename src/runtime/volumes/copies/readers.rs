@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,9 +31,15 @@ pub(super) struct Reader {
     /// Cancelled once the job no longer reads the live data.
     pub point_in_time: CancellationToken,
     pub interrupt: Interrupt,
+    /// Whether the job has yet to look for its pods, so that any pod may start.
+    pub is_copying_ahead: AtomicBool,
 }
 
 impl Reader {
+    pub fn end_copying_ahead(&self) {
+        self.is_copying_ahead.store(false, Ordering::SeqCst);
+    }
+
     fn reads(&self, handle: &str) -> bool {
         self.handles.iter().any(|own| own == handle)
     }
@@ -99,7 +106,7 @@ impl Readers {
     /// fails if it cannot freeze the pod.
     pub async fn admit_container(&self, pod: &str, handle: &str) {
         for reader in self.active().iter().filter(|reader| reader.reads(handle)) {
-            if reader.can_freeze(pod) {
+            if reader.can_freeze(pod) || reader.is_copying_ahead.load(Ordering::SeqCst) {
                 continue;
             }
 
@@ -132,6 +139,7 @@ mod tests {
             cgroups: Mutex::new([("known".to_owned(), cgroup.path().to_owned())].into()),
             point_in_time: token.child_token(),
             interrupt: Interrupt::new(token),
+            is_copying_ahead: false.into(),
         });
 
         worker.lock().unwrap();

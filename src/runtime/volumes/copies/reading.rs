@@ -11,7 +11,7 @@ use super::hooks::Hooks;
 use super::linked;
 use super::readers::Reader;
 use super::store::Store;
-use super::{description, live, space};
+use super::{checkpoints, description, live, space};
 use crate::model::stack::data::writes_to;
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
@@ -28,6 +28,7 @@ type RunningPods = BTreeMap<String, Vec<Container>>;
 pub(super) enum Purpose {
     Backup { repository: Repository, options: BackupOptions },
     Send,
+    Checkpoint { targets: Vec<PathBuf> },
 }
 
 pub(super) async fn read(
@@ -108,8 +109,13 @@ async fn run_job(
         cgroups: Default::default(),
         point_in_time: call.point_in_time.clone(),
         interrupt: call.interrupt.clone(),
+        is_copying_ahead: matches!(purpose, Purpose::Checkpoint { .. }).into(),
     });
     drop(locks);
+
+    if let Purpose::Checkpoint { targets } = purpose {
+        return checkpoints::run_job(kubelet, call, volumes, &reader, sources, targets).await;
+    }
 
     let pods = call.wait(running_pods(kubelet, volumes)).await??;
     let freezers = freezers(kubelet, &pods).await?;
@@ -142,7 +148,7 @@ async fn run_job(
 }
 
 /// A pod without a sandbox is left out. It has yet to pass `Readers::admit_container`.
-async fn running_pods(kubelet: &Kubelet, volumes: &[Origin]) -> Result<RunningPods> {
+pub(super) async fn running_pods(kubelet: &Kubelet, volumes: &[Origin]) -> Result<RunningPods> {
     let records = volumes.iter().flat_map(|volume| live::mounts(kubelet, &volume.handle));
     let mut uids: BTreeSet<String> = records.map(|record| record.pod).collect();
 
@@ -166,7 +172,10 @@ async fn running_pods(kubelet: &Kubelet, volumes: &[Origin]) -> Result<RunningPo
     Ok(pods)
 }
 
-async fn freezers(kubelet: &Kubelet, pods: &RunningPods) -> Result<BTreeMap<String, PathBuf>> {
+pub(super) async fn freezers(
+    kubelet: &Kubelet,
+    pods: &RunningPods,
+) -> Result<BTreeMap<String, PathBuf>> {
     let node_dir = kubelet.config.data_dir.clone();
     let existing = run_on_blocking_thread(move || Ok(cgroups::pod_freezers(&node_dir))).await?;
 

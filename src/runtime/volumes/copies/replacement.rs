@@ -168,8 +168,8 @@ impl Replacement {
         let mut displaced = None;
         if presence::is_intact(&live)? {
             let provenance = description::provenance(store, &self.member.volume)?;
-            let kept = store
-                .prepare_retained(&live, provenance.into_retained(&self.member.displaced, now))?;
+            let record = provenance.displaced_by(token, &self.member.displaced, now);
+            let kept = store.prepare_retained(&live, record)?;
             displaced = Some(relative(store, &kept)?);
         } else {
             store.discard(&live)?;

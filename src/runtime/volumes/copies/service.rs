@@ -12,7 +12,7 @@ use tracing::{Instrument, Span};
 use super::call::Call;
 use super::pushed_images;
 use super::reading::{self, Purpose};
-use super::{description, inventory, live, replacement, restore_test, slots, space};
+use super::{checkpoints, description, inventory, live, replacement, restore_test, slots, space};
 use crate::interfaces::fan_out::StreamingNodeService;
 use crate::interfaces::node::NodeBody;
 use crate::model::local_path::is_valid_volume_handle;
@@ -84,10 +84,7 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
         Request::Inventory => to_json(store.with_lock(inventory::report).await),
         Request::Inspect { volume } => to_json(live::inspect(kubelet, &volume).await),
         Request::Room => to_json(space::room(kubelet).await),
-        Request::Measure { volume, copy } => to_json(match copy {
-            Some(copy) => slots::measure(kubelet, call, &volume.handle, &copy).await,
-            None => reading::measure(kubelet, call, &volume).await,
-        }),
+        Request::Measure { volume, copy } => to_json(measure(kubelet, call, &volume, copy).await),
 
         Request::BackupSet { volumes, repository, options } => {
             reading::read(kubelet, call, &volumes, Purpose::Backup { repository, options }).await
@@ -98,6 +95,16 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
         Request::SendReplica { volume, time } => {
             let dir = store.slot_dir(Slot::Replica, &volume.handle);
             slots::send(kubelet, call, dir, Some(time)).await
+        }
+
+        Request::Checkpoint { volumes, token, keep } => {
+            to_json(checkpoints::take(kubelet, call, volumes, token, keep).await)
+        }
+        Request::MakeRoom { volumes, bytes, keep } => {
+            to_json(checkpoints::make_room(kubelet, volumes, bytes, keep).await)
+        }
+        Request::FillClones { volumes, clones } => {
+            to_json(checkpoints::fill_clones(kubelet, call, &volumes, clones).await)
         }
 
         Request::Restore { volume, repository, id, allow_damaged } => {
@@ -119,11 +126,7 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
             to_json(replacement::promote(kubelet, call, members, token).await)
         }
         Request::Describe { volume, former, former_sequence } => {
-            let written = store.with_lock(move |store| {
-                description::ensure_sequence(store, &volume, former_sequence)?;
-                description::write(store, &volume, former.as_deref())
-            });
-            to_json(written.await)
+            to_json(describe(kubelet, volume, former, former_sequence).await)
         }
         Request::Preserve { id } => {
             to_json(store.with_lock(move |store| store.preserve(&id)).await)
@@ -143,6 +146,31 @@ async fn dispatch(kubelet: &SharedKubelet, call: &Call, request: Request) -> Res
         Request::Retire(keep) => to_json(live::retire(kubelet, call, keep).await),
         Request::RetireReplica(keep) => to_json(slots::retire_replica(kubelet, call, keep).await),
     }
+}
+
+async fn measure(
+    kubelet: &Kubelet,
+    call: &Call,
+    volume: &Origin,
+    copy: Option<Candidate>,
+) -> Result<u64> {
+    match copy {
+        Some(copy) => slots::measure(kubelet, call, &volume.handle, &copy).await,
+        None => reading::measure(kubelet, call, volume).await,
+    }
+}
+
+async fn describe(
+    kubelet: &Kubelet,
+    volume: Origin,
+    former: Option<String>,
+    former_sequence: Option<u64>,
+) -> Result<()> {
+    let written = kubelet.volumes.copies.with_lock(move |store| {
+        description::ensure_sequence(store, &volume, former_sequence)?;
+        description::write(store, &volume, former.as_deref())
+    });
+    written.await
 }
 
 async fn send(kubelet: &Kubelet, call: &Call, volumes: &[Origin], is_final: bool) -> Result<Bytes> {
@@ -227,7 +255,10 @@ fn named_volumes(request: &Request) -> Option<Vec<&Origin>> {
         | Request::RetireReplica(Keep { origin: volume, .. }) => Some(vec![volume]),
         Request::BackupSet { volumes, .. }
         | Request::SendSet { volumes, .. }
+        | Request::Checkpoint { volumes, .. }
+        | Request::MakeRoom { volumes, .. }
         | Request::ReceiveSet { volumes, .. } => Some(volumes.iter().collect()),
+        Request::FillClones { volumes, clones } => Some(volumes.iter().chain(clones).collect()),
         Request::PromoteSet { members, .. } => Some(members.iter().map(|it| &it.volume).collect()),
     }
 }

@@ -52,7 +52,11 @@ pub(super) async fn reserve(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Res
 }
 
 /// Reserves a slot until another request asks for it.
-async fn reserve_to_fill(kubelet: &Kubelet, call: &Call, dir: PathBuf) -> Result<Reserved> {
+pub(super) async fn reserve_to_fill(
+    kubelet: &Kubelet,
+    call: &Call,
+    dir: PathBuf,
+) -> Result<Reserved> {
     let reserved = reserve(kubelet, call, dir.clone()).await?;
 
     let mut fillers = kubelet.volumes.slot_fillers.lock();

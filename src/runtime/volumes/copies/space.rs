@@ -22,7 +22,7 @@ use crate::runtime::volumes::local_path::disk_image_size;
 use crate::runtime::volumes::system::{is_btrfs, run_on_blocking_thread};
 use crate::runtime::volumes::{disk_failure, tree};
 use crate::stdx::os::optional_io::or_log;
-use crate::volume_worker::job::{Origin, Reserve};
+use crate::volume_worker::job::{DISK_FULL, Origin, Reserve};
 
 /// Copies go while this much of the disk is still free above the eviction thresholds.
 const MARGIN_PERCENT: u64 = 2;
@@ -108,7 +108,7 @@ pub(super) async fn require_for_images(kubelet: &Kubelet, bytes: u64) -> Result<
     let room = room_above(kubelet, reserve)?;
     ensure!(
         bytes <= room,
-        "the disk is too full: volumes with enforceSize need {} MiB for their images, and copies may take \
+        "{DISK_FULL}: volumes with enforceSize need {} MiB for their images, and copies may take \
          {} MiB more; free some space on the node",
         bytes >> 20,
         room >> 20
@@ -155,7 +155,7 @@ fn storage_or_parent(kubelet: &Kubelet) -> &Path {
     storage.ancestors().find(|dir| !matches!(dir.try_exists(), Ok(false))).unwrap_or(storage)
 }
 
-fn storage_disk(kubelet: &Kubelet) -> Result<Disk> {
+pub(super) fn storage_disk(kubelet: &Kubelet) -> Result<Disk> {
     let dir = storage_or_parent(kubelet);
     disk_failure::probe(dir)
         .with_context(|| format!("the disk of {} has failed", dir.display()))?;

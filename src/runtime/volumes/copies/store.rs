@@ -92,7 +92,14 @@ impl Provenance {
             expires,
             copied: self.copied,
             is_only_copy: keep.is_only_copy,
+            token: None,
+            bytes: None,
         }
+    }
+
+    /// Like [`Self::into_retained`], for live data that the promotion with this token displaces.
+    pub fn displaced_by(self, token: &str, keep: &Keep, now: Timestamp) -> RetainedData {
+        RetainedData { token: Some(token.to_owned()), ..self.into_retained(keep, now) }
     }
 }
 
@@ -202,6 +209,13 @@ impl Store {
             copy.with_context(|| format!("the node no longer has the retained data {id}"))?;
 
         write_record(&self.retained_dir(id).join(RECORD), &RetainedData { expires: None, ..copy })
+    }
+
+    /// Records the disk space of retained data, if the node still has it.
+    pub(super) fn record_size(&self, id: &str, bytes: u64) -> Result<()> {
+        let Some(copy) = self.kept()?.into_iter().find(|copy| copy.id == id) else { return Ok(()) };
+        let copy = RetainedData { bytes: Some(bytes), ..copy };
+        write_record(&self.retained_dir(id).join(RECORD), &copy)
     }
 
     /// Records retained data under a new ID, and returns the path to which `data` is to be renamed.

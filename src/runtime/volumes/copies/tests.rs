@@ -204,6 +204,8 @@ fn copies_of(namespace: usize, count: usize) -> impl Iterator<Item = RetainedDat
         id: format!("{namespace}/{number}"),
         origin: Origin { namespace: namespace.to_string(), ..Origin::default() },
         reason: KeepReason::Deleted,
+        token: None,
+        bytes: None,
         is_only_copy: false,
         time: at(0),
         expires: Some(at(1)),

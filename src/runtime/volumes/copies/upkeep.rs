@@ -80,6 +80,7 @@ async fn run(kubelet: SharedKubelet) -> Result<()> {
             store.erase_discarded().await?;
             space::relieve_shortage(&kubelet).await;
             store.with_lock(Store::remove_empty_areas).await?;
+            measure(&kubelet, swept.unmeasured).await;
         }
 
         tokio::select! {
@@ -89,8 +90,26 @@ async fn run(kubelet: SharedKubelet) -> Result<()> {
     }
 }
 
+/// Records the size of data that restores have replaced. Their pods do not have to wait for that.
+async fn measure(kubelet: &Kubelet, ids: Vec<String>) {
+    let store = &kubelet.volumes.copies;
+    for id in ids {
+        let recorded = async {
+            let bytes = space::measure(store.retained_dir(&id)).await?;
+            store.with_lock(move |store| store.record_size(&id, bytes)).await
+        };
+
+        match recorded.await {
+            Ok(()) => _ = kubelet.volumes.changed.send_replace(()),
+            Err(error) => tracing::debug!("failed to measure retained data: {error:#}"),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Swept {
+    /// The IDs of replaced data whose size is not known.
+    unmeasured: Vec<String>,
     surplus: Vec<RetainedData>,
     pub digest: Option<String>,
     /// False without a storage directory, and on a failed disk.
@@ -128,6 +147,8 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
         store.kept()?.into_iter().filter(|copy| !store.is_pinned(&store.retained_dir(&copy.id)));
     let (expired, mut current): (Vec<_>, Vec<_>) =
         unused.partition(|copy| copy.expires.is_some_and(|time| time <= now));
+    let unmeasured = current.iter().filter(|copy| copy.token.is_some() && copy.bytes.is_none());
+    let unmeasured = unmeasured.map(|copy| copy.id.clone()).collect();
     current.retain(RetainedData::gives_way);
     store.has_expendable.store(!current.is_empty(), Ordering::Relaxed);
 
@@ -142,7 +163,7 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
         store.discard_retained(copy, "its namespace has too many on this node")?;
     }
 
-    Ok(Swept { surplus, digest: inventory::digest(store)?, is_readable: true })
+    Ok(Swept { unmeasured, surplus, digest: inventory::digest(store)?, is_readable: true })
 }
 
 /// Returns those of `copies`, which are sorted by age, that exceed the limits. It is always the namespace

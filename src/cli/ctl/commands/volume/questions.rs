@@ -73,8 +73,10 @@ async fn companions(
         && local.iter().all(|key| key.name != claim)
         && copies.iter().any(|copy| copy.claim == claim && copy.kind == BackupKind::Deleted);
     let is_undelete = is_deleted || spec.kind == OperationKind::Undelete;
-    copies
-        .retain(|it| if is_undelete { it.kind == BackupKind::Deleted } else { it.bytes.is_some() });
+    copies.retain(|it| match is_undelete {
+        true => it.kind == BackupKind::Deleted,
+        false => matches!(it.kind, BackupKind::Scheduled | BackupKind::Manual),
+    });
 
     let newest = copies.iter().filter(|copy| copy.claim == claim).max_by_key(|copy| copy.time);
     let mut found: BTreeSet<_> = newest.into_iter().flat_map(|it| it.companions.clone()).collect();

@@ -148,6 +148,8 @@ impl World {
                 expires,
                 copied: None,
                 is_only_copy: false,
+                token: None,
+                bytes: None,
             };
 
             if expires.is_some_and(|time| time <= now) || (is_full && kept.gives_way()) {

@@ -221,6 +221,8 @@ impl World {
                     time: *standby_time,
                     is_reachable: false,
                     stale_lineage: None,
+                    is_checkpoint: false,
+                    retained_bytes: None,
                 });
             }
         }
@@ -258,6 +260,8 @@ impl World {
             time,
             is_reachable: true,
             stale_lineage: None,
+            is_checkpoint: false,
+            retained_bytes: None,
         };
         self.trace(format_args!("  + {copy} has {:#x}", data.writes));
         self.planner.copies.push(copy);
