@@ -60,6 +60,8 @@ pub(crate) struct ServiceRecord {
     pub depends_on: BTreeMap<String, Dependency>,
     /// Whether the file has `update_config.order`.
     pub has_order: bool,
+    /// Whether its failure in an update starts a rollback with data.
+    pub rolls_back_data: bool,
     /// The time after which Docker calls a container unhealthy that never passed its check.
     pub health_seconds: u64,
     pub pull: Pull,

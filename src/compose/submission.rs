@@ -206,7 +206,7 @@ impl Draft {
         }
 
         let record = Record {
-            spec: Some(self.spec.clone()),
+            spec: Some(StackSpec { unattended: false, ..self.spec.clone() }),
             variables: self.variables.clone(),
             objects: manifests.objects,
             services,
@@ -230,6 +230,7 @@ impl Draft {
             workload,
             depends_on: service.depends_on.clone(),
             has_order: update.is_some_and(|update| update.order.is_some()),
+            rolls_back_data: service.extension.rollback_data,
             health_seconds: check.start_seconds(),
             pull: Pull::of(service, self.spec.pull.as_deref()),
             ..ServiceRecord::default()

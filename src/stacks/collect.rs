@@ -44,7 +44,8 @@ pub(super) async fn name_kept_images(
     };
     let mut pins = Vec::new();
 
-    for revision in [latest, before.or(target)].into_iter().flatten() {
+    let with_data = status.rollback_with_data_to.and_then(|number| status.revision(number));
+    for revision in [latest, before.or(target), with_data].into_iter().flatten() {
         let Some(record) = scope.read_record_if_whole(revision.record.as_ref()).await? else {
             continue;
         };

@@ -1,11 +1,12 @@
-//! Applies what a stack asks for to the PVCs that its nodes create after a deployment.
+//! Applies what a stack asks for to the PVCs that its nodes create after a deployment, and steers its
+//! VolumeOperations.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::json;
 
-use super::error::Result;
+use super::error::{Error, Result};
 use super::live::Live;
 use super::objects::{Kind, PVC, annotation, items, kind, service_label, stops_first, template};
 use super::prepare::updates::{has_exclusive_volumes, stop_first};
@@ -13,7 +14,7 @@ use super::scope::{Scope, if_found};
 use crate::client::{DeleteOptions, ListOptions, PatchKind, Target, WriteOptions};
 use crate::model::stack::claims::{self, BACKUP_CHOICE, HOST_PATH};
 use crate::model::stack::kind::StackStatus;
-use crate::model::volume_operations::{VolumeOperation, WAIT};
+use crate::model::volume_operations::{OperationKind, VolumeOperation, WAIT};
 use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
@@ -94,16 +95,35 @@ pub(super) async fn merge(scope: &Scope, target: &Target, patch: Value) -> Resul
     Ok(())
 }
 
-/// Cancels the operations of a restore that have not been told to put their data in place.
-pub(super) async fn cancel_restore(scope: &Scope) -> Result<()> {
+/// Lists the VolumeOperations that the stack's preparations have started.
+pub(super) async fn operations(scope: &Scope) -> Result<Vec<VolumeOperation>> {
     let options = ListOptions {
         label_selector: format!("{STACK_LABEL}={}", scope.name),
         ..Default::default()
     };
-    for operation in scope.list_of::<VolumeOperation>(&scope.namespace, &options).await? {
-        if operation.annotation(WAIT).is_some() {
-            if_found(scope.client().delete(&operation.target(), &DeleteOptions::default()).await)?;
+    match scope.list_of(&scope.namespace, &options).await {
+        Err(Error::Passing(status)) if status.is_not_found() => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+/// Cancels the checkpoints, and the restores that have not been told to put their data in place.
+pub(super) async fn cancel_operations(scope: &Scope) -> Result<()> {
+    for operation in operations(scope).await? {
+        if operation.annotation(WAIT).is_some() || operation.spec.kind == OperationKind::Checkpoint
+        {
+            delete_operation(scope, &operation).await?;
         }
     }
     Ok(())
+}
+
+pub(super) async fn delete_operation(scope: &Scope, operation: &VolumeOperation) -> Result<()> {
+    if_found(scope.client().delete(&operation.target(), &DeleteOptions::default()).await)?;
+    Ok(())
+}
+
+/// Lets an operation that waits take its last step.
+pub(super) async fn release(scope: &Scope, operation: &VolumeOperation) -> Result<()> {
+    merge(scope, &operation.target(), json!({"metadata": {"annotations": {WAIT: null}}})).await
 }

@@ -8,6 +8,7 @@ use crate::model::stack::kind::{
     Outcome, Revision, Rollout, ServiceProgress, Stack, StackSpec, StackStatus, Stage, object_names,
 };
 use crate::model::stack::parts::Parts;
+use crate::model::stack::undo::SavedData;
 use crate::reconcile::Object;
 
 /// The history has this many revisions that were accepted, and as many that were not.
@@ -46,7 +47,9 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
     }
 
     let rollback = stack.spec.rollback.as_ref();
-    let restores = rollback.and_then(|rollback| rollback.to.or(rollback_target(&status.history)));
+    let with_data = rollback.is_some_and(|rollback| rollback.with_data);
+    let target = if with_data { target_with_data } else { rollback_target };
+    let restores = rollback.and_then(|rollback| rollback.to.or(target(&status.history)));
     let is_saved = stack.spec.restore().is_some_and(|restore| restore.revision.is_some());
     status.history.push(Revision {
         number,
@@ -54,7 +57,7 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         time: author.time.clone(),
         restores: restores.filter(|_number| !is_saved),
         is_plain_rollback: rollback.is_some_and(|rollback| rollback.to.is_none()) && !is_saved,
-        restores_data: stack.spec.restore().is_some(),
+        restores_data: stack.spec.restores_data(),
         ..Revision::default()
     });
 
@@ -63,12 +66,16 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         generation,
         revision: number,
         author,
-        prune: stack.spec.prune,
+        prune: stack.spec.prune || with_data,
         ..Rollout::default()
     });
 
     if let Some(defect) = defect(stack, status) {
         refuse(stack, status, &defect);
+    } else if with_data && stack.spec.restore().is_some() {
+        refuse(stack, status, "spec.rollback has both withData and restore; remove one of them");
+    } else if with_data && let Err(lack) = status.saved_data(restores) {
+        refuse(stack, status, &lack.to_string());
     }
 }
 
@@ -129,6 +136,10 @@ pub(super) struct Acceptance {
     /// The UIDs of the PVCs that it deletes.
     pub renewed_claims: BTreeSet<String>,
     pub backup_choices: BTreeMap<String, bool>,
+    /// The data as the revision before it has left it.
+    pub saved_data: Option<SavedData>,
+    /// The services whose failure starts a rollback with data.
+    pub undone_by: BTreeSet<String>,
     pub changes: Vec<String>,
     pub images: Pins,
     /// Whether all changes are in files that tasks mount, which no rollback restores.
@@ -164,6 +175,10 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     status.backup_choices = found.backup_choices;
 
     let latest = status.history.iter().rposition(|earlier| earlier.record.is_some());
+    // What an interrupted restore has replaced is not the data from before this update.
+    if let Some((index, saved)) = latest.zip(found.saved_data) {
+        status.history[index].data = Some(saved);
+    }
     revision.earlier_target = latest
         .filter(|&index| {
             found.only_reruns_tasks && status.history[index].outcome == Outcome::Succeeded
@@ -176,6 +191,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     rollout.services = found.services;
     rollout.abandoned_tasks = found.abandoned_tasks;
     rollout.renewed_claims = found.renewed_claims;
+    rollout.undone_by = found.undone_by;
     rollout.message.clear();
     found.notes.into_iter().for_each(|note| add_line(&mut rollout.notes, &note));
     found.warnings.into_iter().for_each(|warning| add_line(&mut rollout.warnings, &warning));
@@ -224,6 +240,7 @@ pub(super) fn succeed(status: &mut StackStatus, now: String) {
             changes,
             outcome,
             message: String::new(),
+            data: None,
             ..failed
         });
         rollout.revision = number;
@@ -255,12 +272,36 @@ fn rollback_target(history: &[Revision]) -> Option<u32> {
     earlier.or(last_success_before(history, latest.number).map(|revision| revision.number))
 }
 
+/// Returns the revision that a rollback with data restores. After a restore, it is the revision before that,
+/// whatever its outcome was. Unlike a plain rollback, it never goes past a run of a task.
+fn target_with_data(history: &[Revision]) -> Option<u32> {
+    let latest = history.last()?;
+    match (latest.restores_data, &latest.record) {
+        // It has been interrupted, and is tried again.
+        (true, None) => latest.restores,
+        (true, Some(_)) => {
+            // A restore that has failed and then recovered has two revisions with the same record.
+            let is_earlier = |own: &&Revision| own.record.is_some() && own.record != latest.record;
+            history.iter().rfind(is_earlier).map(|revision| revision.number)
+        }
+        (false, _) if latest.is_plain_rollback => latest.restores,
+        (false, _) => last_success_before(history, latest.number).map(|revision| revision.number),
+    }
+}
+
 /// Returns the revisions that stay, however old they are.
-fn protected(status: &StackStatus) -> [Option<u32>; 4] {
+fn protected(status: &StackStatus) -> [Option<u32>; 5] {
     let number = |revision: Option<&Revision>| revision.map(|revision| revision.number);
     let restored = status.history.last().and_then(|latest| latest.restores);
     let last_success = last_success_before(&status.history, u32::MAX);
-    [status.rollback_to, restored, number(last_success), number(status.latest_accepted())]
+    let with_data = status.rollback_with_data_to;
+    [
+        status.rollback_to,
+        with_data,
+        restored,
+        number(last_success),
+        number(status.latest_accepted()),
+    ]
 }
 
 /// Drops the oldest revision that has a record, unless all are protected. Returns whether it has.
@@ -276,8 +317,10 @@ pub(super) fn drop_oldest(status: &mut StackStatus) -> bool {
     oldest.map(|index| status.history.remove(index)).is_some()
 }
 
-/// Names the target of a plain rollback, and drops the oldest revisions.
+/// Names the targets of the rollbacks, and drops the oldest revisions.
 pub(super) fn tidy(status: &mut StackStatus) {
+    let with_data = target_with_data(&status.history);
+    status.rollback_with_data_to = with_data.filter(|_number| status.saved_data(with_data).is_ok());
     status.rollback_to = rollback_target(&status.history);
     let protected = protected(status);
 
@@ -372,6 +415,31 @@ mod tests {
 
         deploy(stack, &["files"], Outcome::Failed);
         assert_eq!(stack.status.rollback_to, Some(2 + 2 * KEPT as u32));
+    }
+
+    #[test]
+    fn a_rollback_with_data_goes_past_failed_attempts_and_a_second_one_undoes_it() {
+        let revision = |number: u32, outcome: Outcome| Revision {
+            number,
+            outcome,
+            record: Some(Parts { name: number.to_string(), ..Parts::default() }),
+            ..Revision::default()
+        };
+        let mut history = vec![revision(1, Outcome::Succeeded)];
+        assert_eq!(target_with_data(&history), None);
+
+        history.extend([revision(2, Outcome::Failed), revision(3, Outcome::Failed)]);
+        assert_eq!(target_with_data(&history), Some(1));
+
+        let restore =
+            Revision { restores: Some(1), restores_data: true, ..revision(4, Outcome::Succeeded) };
+        history.push(Revision { record: None, ..restore.clone() });
+        assert_eq!(target_with_data(&history), Some(1), "an interrupted one is repeated");
+        history[3] = restore;
+        assert_eq!(target_with_data(&history), Some(3));
+
+        history.push(Revision { record: None, ..revision(5, Outcome::Refused) });
+        assert_eq!(target_with_data(&history), Some(4), "a refused request leaves nothing to undo");
     }
 
     #[test]

@@ -22,6 +22,7 @@
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
 //! | [`isolation`], [`shared_networks`] | the policies of older stacks, and of networks that stacks share |
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
+//! | [`undo`] | the data that is kept of earlier revisions |
 //! | [`schedules`] | starts the runs of scheduled services |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
@@ -56,6 +57,7 @@ mod takeover;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod watches;
 
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{
     collect, conditions, execute, history, isolation, operation, pins, remove, schedules,
-    stop_marks, takeover, tasks,
+    stop_marks, takeover, tasks, undo,
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
@@ -104,6 +104,10 @@ impl Pass<'_> {
         let is_new = stored.observed_generation != self.stack.generation();
         let is_changing = !matches!(stage(stored), Stage::Preparing | Stage::Ended) && !is_new;
 
+        if undo::roll_back_if_asked(scope, self.stack, status).await? {
+            return Ok(None);
+        }
+
         let mut live =
             Live::read(scope, if is_changing { &[&NETWORK, &ROUTES] } else { &[] }).await?;
         let mut wake_in = None;
@@ -143,6 +147,8 @@ impl Pass<'_> {
             }
         }
 
+        let check_in = undo::reconcile(scope, self.stack, &live, status).await?;
+        wake_in = check_in.into_iter().chain(wake_in).min();
         history::tidy(status);
         // A preparation may turn out to change nothing, and must not release any image meanwhile.
         if stage(status) != Stage::Preparing
@@ -162,10 +168,8 @@ impl Pass<'_> {
     async fn begin(&mut self, live: &Live, status: &mut StackStatus) -> Result<()> {
         let stored = &self.stack.status;
         *self.memory = Memory::default();
-        if stage(stored) == Stage::Preparing
-            && stored.history.last().is_some_and(|last| last.restores_data)
-        {
-            data::cancel_restore(&self.scope).await?;
+        if stage(stored) == Stage::Preparing {
+            data::cancel_operations(&self.scope).await?;
         }
 
         match &self.stack.spec.operation {
@@ -277,7 +281,7 @@ impl Pass<'_> {
             record: &record,
             live,
             // After a restore nothing runs, so the services start as they do at a first deployment.
-            is_rollback: self.stack.spec.rollback.is_some() && self.stack.spec.restore().is_none(),
+            is_rollback: self.stack.spec.rollback.is_some() && !self.stack.spec.restores_data(),
             now: clock.now(),
         };
         self.memory.clocks.begin(clock.monotonic());

@@ -284,6 +284,13 @@ impl Author {
         patched.map_err(|status| Error::of_request(&display_name(object), status))
     }
 
+    /// Makes a request in the user's name, with a JSON patch of the Stack.
+    pub(super) async fn patch_stack(&self, stack: &Stack, patch: Value) -> Result<()> {
+        let options = WriteOptions::default();
+        let patched = self.client.patch(&stack.target(), PatchKind::Json, patch, &options).await;
+        patched.map(drop).map_err(|status| Error::of_request("cannot change the Stack", status))
+    }
+
     /// Creates an operation, unless an earlier attempt has.
     pub(super) async fn start(&self, operation: &VolumeOperation) -> Result<()> {
         let mut object = operation.to_value();
@@ -293,7 +300,7 @@ impl Author {
         let target = Target::all(&VolumeOperation::gvr(), &self.scope.namespace);
         match self.client.create(&target, object, &WriteOptions::default()).await {
             Err(status) if !status.is_already_exists() => {
-                Err(Error::of_request("cannot restore", status))
+                Err(Error::of_request("cannot start a VolumeOperation", status))
             }
             _ => Ok(()),
         }

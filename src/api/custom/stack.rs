@@ -36,6 +36,11 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
         }
     }
 
+    // Two unattended requests in a row may have the same private data.
+    if old["spec"]["unattended"] == true && new["spec"]["request"] == old["spec"]["request"] {
+        meta::remove(new, &["spec", "unattended"]);
+    }
+
     if !(old["spec"]["rollback"].is_object() && new["spec"]["project"].is_object()) {
         return;
     }

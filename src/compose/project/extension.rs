@@ -22,6 +22,7 @@ pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
     ("password", ACCESS_ENTRIES),
     ("port", PORT_NUMBER),
     ("redirect_from", TEXT_OR_LIST),
+    ("rollback_data", Flag),
     ("shared_with", TEXT_OR_LIST),
     ("strip_path", Flag),
     ("schedule", Text),
@@ -49,6 +50,8 @@ pub(crate) struct Extension {
     pub shared_with: Vec<String>,
     /// The port to which routes lead, unless they name one.
     pub port: Option<u16>,
+    /// Whether the stack returns to its earlier revision and data if this service fails in an update.
+    pub rollback_data: bool,
     /// The cron expression that says when the service runs. It then runs at no other time.
     pub schedule: Option<String>,
     /// The time zone of `schedule`. `None` stands for that of the cluster.

@@ -21,7 +21,7 @@ pub(crate) fn writes_to(pod: &Pod, path: &Path) -> bool {
 }
 
 /// Returns the host paths that a pod may write to, and the names of such PVCs as relative paths.
-fn written_data(pod: &Pod) -> Vec<&Path> {
+pub(crate) fn written_data(pod: &Pod) -> Vec<&Path> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let mounts =
         spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());

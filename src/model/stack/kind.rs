@@ -11,6 +11,7 @@ use super::images::Pins;
 use super::operation::{Operation, OperationProgress};
 use super::parts::Parts;
 use super::schedule::ScheduleStatus;
+use super::undo::SavedData;
 use crate::object::Value;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::stack::{PLURAL, Submission};
@@ -137,6 +138,9 @@ pub(crate) struct StackSpec {
     /// Whether `services` get new pods even if they have not changed.
     #[serde(skip_serializing_if = "is_default")]
     pub force_recreate: bool,
+    /// Whether nobody watches the deployment. It is then refused if its data cannot be copied first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unattended: bool,
     /// Replaces the `deploy.replicas` of some services.
     #[serde(skip_serializing_if = "is_default")]
     pub scale: BTreeMap<String, u32>,
@@ -147,11 +151,14 @@ pub(crate) struct StackSpec {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct Rollback {
     /// The revision to restore. Without one, it is [`StackStatus::rollback_to`].
     #[serde(skip_serializing_if = "is_default")]
     pub to: Option<u32>,
+    /// Whether [`Revision::data`] comes back too. `to` defaults to [`StackStatus::rollback_with_data_to`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub with_data: bool,
     /// The data that comes back with the revision.
     #[serde(skip_serializing_if = "is_default")]
     pub restore: Option<Restore>,
@@ -191,6 +198,11 @@ impl StackSpec {
     pub(crate) fn restore(&self) -> Option<&Restore> {
         self.rollback.as_ref()?.restore.as_ref()
     }
+
+    /// Whether it replaces the stack's data, for which all services stop.
+    pub(crate) fn restores_data(&self) -> bool {
+        self.rollback.as_ref().is_some_and(|own| own.with_data || own.restore.is_some())
+    }
 }
 
 /// All that the controller needs to go on after a restart, apart from the records that it refers to.
@@ -221,6 +233,9 @@ pub(crate) struct StackStatus {
     /// The revision that a plain rollback would restore.
     #[serde(skip_serializing_if = "is_default")]
     pub rollback_to: Option<u32>,
+    /// The revision that a rollback with data would restore, if its data still exists.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rollback_with_data_to: Option<u32>,
     /// The labels of the services that the latest revision runs. One whose workload is gone is not ready.
     #[serde(skip_serializing_if = "is_default")]
     pub expected_services: BTreeSet<String>,
@@ -346,6 +361,9 @@ pub(crate) struct Revision {
     /// Whether it has restored data too.
     #[serde(skip_serializing_if = "is_default")]
     pub restores_data: bool,
+    /// The stack's data as this revision has left it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub data: Option<SavedData>,
     /// If it has only run tasks again, the revision that a plain rollback would have restored before it.
     #[serde(skip_serializing_if = "is_default")]
     pub earlier_target: Option<u32>,
@@ -423,6 +441,9 @@ pub(crate) struct Rollout {
     /// The UIDs of the PVCs that it deletes, so that their services start empty.
     #[serde(skip_serializing_if = "is_default")]
     pub renewed_claims: BTreeSet<String>,
+    /// The services whose failure starts a rollback with data.
+    #[serde(skip_serializing_if = "is_default")]
+    pub undone_by: BTreeSet<String>,
     /// Whether the data and the builds that no revision needs have been removed since it ended.
     #[serde(skip_serializing_if = "is_default")]
     pub is_collected: bool,

@@ -12,6 +12,7 @@
 //! | [`git_address`], [`git_calls`] | a Git repository, and what the controller asks a node about it |
 //! | [`one_off`] | the pods of `stack run` and of scheduled commands |
 //! | [`schedule`] | services that run on a schedule |
+//! | [`undo`] | the data that is kept of earlier revisions |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
 pub(crate) mod claims;
@@ -28,6 +29,7 @@ pub(crate) mod pods;
 pub(crate) mod requests;
 pub(crate) mod schedule;
 pub(crate) mod system_paths;
+pub(crate) mod undo;
 
 use crate::stdx::encoding::text::shell_word;
 

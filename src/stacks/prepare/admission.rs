@@ -63,7 +63,7 @@ impl Preparation<'_> {
 
     async fn validate_object(&self, wanted: &Value) -> Result<Vec<String>> {
         let live = get_own(&self.author, wanted).await?;
-        if self.is_rollback() && self.stack.spec.restore().is_none() && PVC.matches(wanted) {
+        if self.is_rollback() && !self.stack.spec.restores_data() && PVC.matches(wanted) {
             let is_there = live.is_some_and(|live| !meta::is_deleting(&live));
             let gone = || {
                 Error::Refused(format!(

@@ -50,7 +50,7 @@ impl Preparation<'_> {
 
         // A node tells only of the paths that a pod of this namespace may look at.
         let mut renewed = BTreeSet::new();
-        if self.stack.spec.restore().is_some() || pods.values().any(|pod| pod.refusal.is_some()) {
+        if self.stack.spec.restores_data() || pods.values().any(|pod| pod.refusal.is_some()) {
             return Ok(renewed);
         }
 

@@ -12,6 +12,7 @@
 //! | [`directories`] | the same for a bound directory that is missing, and the PVCs that are to start empty |
 //! | [`project_directories`] | the same for a relative bind mount that becomes a volume, or stops being one |
 //! | [`restore`] | brings images and data back |
+//! | [`copy`] | copies the data, so that the update can be undone |
 //! | [`admission`] | asks the API server whether it would take the objects and their pods |
 //! | [`ports`] | refuses a published port that is in use on a node |
 //! | [`taken_ports`] | the ports that Services and other stacks have |
@@ -21,6 +22,7 @@
 //! | [`room`] | makes sure that a new pod can run before an old one stops |
 
 mod admission;
+mod copy;
 mod directories;
 mod forms;
 mod images;
@@ -115,10 +117,7 @@ pub(super) async fn run(
     }
 
     found.renewed_claims = preparation.check_directories(&record, &pods).await?;
-    if let Some(restore) = stack.spec.restore() {
-        preparation.restore_images(&record).await?;
-        found.notes.extend(preparation.restore_data(restore).await?);
-    }
+    let restored = preparation.restore_if_asked(&record, &mut found.notes).await?;
 
     // The pulls may have taken long.
     preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
@@ -132,13 +131,13 @@ pub(super) async fn run(
     found.known.extend(record.services.keys().map(|name| label_value(name)));
     found.known.extend(record.untouched.services.iter().cloned());
     describe_changes(stack, latest.as_ref(), &record, remarks, &mut found);
-    describe_data(stack, &record, &mut found);
+    found.changes.extend(restored);
+    describe_data(&record, &mut found);
+    preparation.copy_data(&record, &mut found).await?;
     Ok(Prepared { record, found })
 }
 
-fn describe_data(stack: &Stack, record: &Record, found: &mut Acceptance) {
-    found.changes.extend(stack.spec.restore().map(|restore| restore.description.clone()));
-
+fn describe_data(record: &Record, found: &mut Acceptance) {
     // Data that one of its services wants backed up is backed up.
     for (claim, &is_wanted) in
         record.services.values().flat_map(|service| &service.workload.backup_choices)

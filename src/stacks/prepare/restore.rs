@@ -7,25 +7,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::sleep;
 
 use super::Preparation;
-use crate::client::{DeleteOptions, Propagation};
+use crate::client::Propagation;
 use crate::compose::record::Record;
 use crate::model::stack::claims::is_host_path;
-use crate::model::stack::kind::Restore;
+use crate::model::stack::kind::{DataRestore, Restore};
+use crate::model::stack::undo::SavedData;
+use crate::model::storage::SELECTED_NODE;
 use crate::model::volume_operations::{
     OperationKind, OperationSpec, OperationStatus, Phase, VolumeOperation, WAIT,
 };
 use crate::object::annotations::STACK_LABEL;
-use crate::object::meta;
+use crate::object::{Value, meta, time};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::live::Live;
+use crate::stacks::objects::annotation;
 use crate::stacks::plan::stopping;
-use crate::stacks::scope::if_found;
-use crate::stacks::{data, execute};
+use crate::stacks::{data, execute, undo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Where a workload names the only node on which it runs.
@@ -52,7 +53,62 @@ pub(super) fn follow_moves(record: &mut Record, moves: &BTreeMap<String, String>
 }
 
 impl Preparation<'_> {
-    fn operation(&self, suffix: &str, spec: OperationSpec) -> VolumeOperation {
+    /// Restores what the spec asks for besides the revision. Returns what the history says of that.
+    pub(super) async fn restore_if_asked(
+        &self,
+        record: &Record,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<String>> {
+        let saved = self.saved_data()?;
+        let of_history = saved.map(|saved| self.restore_of(saved)).transpose()?;
+        let Some(restore) = self.stack.spec.restore().or(of_history.as_ref()) else {
+            return Ok(None);
+        };
+
+        self.restore_images(record).await?;
+        notes.extend(self.restore_data(restore, saved).await?);
+        Ok(Some(restore.description.clone()))
+    }
+
+    /// Returns the data that `withData` stands for. Whether it was gone has been checked at the request's
+    /// start. A restore may use it up, and a new leader must still get past this.
+    fn saved_data(&self) -> Result<Option<&SavedData>> {
+        let status = &self.stack.status;
+        if !self.stack.spec.rollback.as_ref().is_some_and(|rollback| rollback.with_data) {
+            return Ok(None);
+        }
+
+        let number = status.history.last().and_then(|own| own.restores);
+        let saved = number.and_then(|number| status.revision(number)?.data.as_ref());
+        let lacking = || Error::Refused("there is no copy of the revision's data".to_owned());
+        saved.map(Some).ok_or_else(lacking)
+    }
+
+    /// Groups the copies by the nodes that have their PVCs now.
+    fn restore_of(&self, saved: &SavedData) -> Result<Restore> {
+        let mut by_node = BTreeMap::<&str, BTreeMap<String, String>>::new();
+        for (name, id) in &saved.backups {
+            let claim = self.claims.iter().find(|claim| meta::name(claim) == name);
+            if claim.is_none() && is_host_path(name) {
+                return Err(Error::Refused(format!(
+                    "the PVC {name} of a bound path is gone; see `ctl stack restore`"
+                )));
+            }
+
+            let node = claim.map_or("", |claim| annotation(claim, SELECTED_NODE));
+            by_node.entry(node).or_default().insert(name.clone(), id.clone());
+        }
+
+        let data = by_node.into_iter().map(|(node, backups)| DataRestore {
+            node: node.to_owned(),
+            backups,
+            only_if_missing: false,
+        });
+        let description = format!("data of {}", time::seconds(saved.time));
+        Ok(Restore { description, data: data.collect(), ..Restore::default() })
+    }
+
+    pub(super) fn operation(&self, suffix: &str, spec: OperationSpec) -> VolumeOperation {
         let mut operation = VolumeOperation { spec, ..VolumeOperation::default() };
         let metadata = &mut operation.metadata;
         metadata.name =
@@ -70,7 +126,7 @@ impl Preparation<'_> {
     }
 
     /// Waits until an operation has succeeded, or with `until_ready` until it waits.
-    async fn follow(
+    pub(super) async fn follow(
         &self,
         operation: &VolumeOperation,
         until_ready: bool,
@@ -95,7 +151,7 @@ impl Preparation<'_> {
         }
     }
 
-    pub(super) async fn restore_images(&self, record: &Record) -> Result<()> {
+    async fn restore_images(&self, record: &Record) -> Result<()> {
         let pushed = record.pins().map(|pin| pin.pushed.clone());
         let images = Vec::from_iter(BTreeSet::from_iter(pushed.filter(|id| !id.is_empty())));
         if images.is_empty() {
@@ -112,37 +168,44 @@ impl Preparation<'_> {
         let result = self.follow(&operation, false).await;
 
         // Release 0.4.0 could not read it after a rollback of the cluster.
-        if_found(
-            self.scope().client().delete(&operation.target(), &DeleteOptions::default()).await,
-        )?;
+        data::delete_operation(self.scope(), &operation).await?;
         result.map(drop)
     }
 
     /// Returns a line about each operation.
-    pub(super) async fn restore_data(&self, restore: &Restore) -> Result<Vec<String>> {
+    async fn restore_data(
+        &self,
+        restore: &Restore,
+        saved: Option<&SavedData>,
+    ) -> Result<Vec<String>> {
+        let replaced = self.stack.status.latest_accepted().map_or(0, |latest| latest.number);
         let operations = restore.data.iter().enumerate().map(|(index, data)| {
             let spec = OperationSpec {
                 kind: OperationKind::Restore,
                 claim: data.backups.keys().next().cloned().unwrap_or_default(),
                 backups: data.backups.clone(),
-                node: Some(data.node.clone()),
+                node: Some(data.node.clone()).filter(|node| !node.is_empty()),
+                consume: saved.is_some(),
                 only_if_missing: data.only_if_missing,
                 ..OperationSpec::default()
             };
-            self.operation(&index.to_string(), spec)
+            let mut operation = self.operation(&index.to_string(), spec);
+            let annotations = operation.metadata.annotations.get_or_insert_default();
+            annotations.insert(undo::REPLACES_DATA_OF.to_owned(), replaced.to_string());
+            operation
         });
         let operations = Vec::from_iter(operations);
 
         let (result, consequence) = match self.fetch_copies(&operations).await {
             Ok(()) => (
-                self.replace_data(restore, &operations).await,
+                self.replace_data(restore, saved, &operations).await,
                 "the services are stopped; restore again, or start them with `ctl stack deploy`",
             ),
             Err(error) => (Err(error), "nothing was changed"),
         };
         match result {
             Err(Error::Refused(reason)) => {
-                data::cancel_restore(self.scope()).await?;
+                data::cancel_operations(self.scope()).await?;
                 Err(Error::Refused(format!("{reason}\n{consequence}")))
             }
             other => other,
@@ -161,10 +224,11 @@ impl Preparation<'_> {
     async fn replace_data(
         &self,
         restore: &Restore,
+        saved: Option<&SavedData>,
         operations: &[VolumeOperation],
     ) -> Result<Vec<String>> {
         let scope = self.scope();
-        let live = self.stop_services().await?;
+        let live = self.stop_services(saved).await?;
 
         let mut notes = Vec::new();
         for operation in operations {
@@ -176,12 +240,7 @@ impl Preparation<'_> {
                 operation = operation.name(),
                 "releasing a restore of a stack's data"
             );
-            data::merge(
-                scope,
-                &operation.target(),
-                json!({"metadata": {"annotations": {WAIT: null}}}),
-            )
-            .await?;
+            data::release(scope, operation).await?;
             let status = self.follow(operation, false).await?;
             notes.push(status.message);
             notes.extend(status.warnings);
@@ -199,15 +258,18 @@ impl Preparation<'_> {
         Ok(notes)
     }
 
-    /// Deletes the workloads, except for the tasks that have finished.
-    async fn stop_services(&self) -> Result<Live> {
+    /// Deletes the workloads, except for the tasks that have finished. A task that has run since `saved`
+    /// goes too. Otherwise the next deployment would skip a migration that the restored data lacks.
+    async fn stop_services(&self, saved: Option<&SavedData>) -> Result<Live> {
         let scope = self.scope();
         loop {
             let live = Live::read(scope, &[]).await?;
-            let running =
-                Vec::from_iter(live.workloads().filter(|workload| {
-                    meta::is_deleting(workload) || !live.has_finished(workload)
-                }));
+            let stays = |workload: &Value| {
+                live.has_finished(workload)
+                    && !meta::is_deleting(workload)
+                    && saved.is_none_or(|saved| undo::has_work_of(saved, &live, workload))
+            };
+            let running = Vec::from_iter(live.workloads().filter(|workload| !stays(workload)));
             let stopping = stopping::next(&running, &live, scope.context.clock.now());
             for workload in stopping.due {
                 execute::delete(&self.author, workload, "the stack's data is being restored")

@@ -35,7 +35,7 @@ impl Preparation<'_> {
         let Adapted { manifest, progress, .. } = adapted;
         let spec = &self.stack.spec;
         let is_stopped = self.live.get(manifest).and_then(stop_mark).is_some();
-        let is_rollback = self.is_rollback() && spec.restore().is_none();
+        let is_rollback = self.is_rollback() && !spec.restores_data();
 
         let gets_new_pods = progress.is_changed || spec.force_recreate && progress.runs_again;
         if spec.no_start && !is_stopped && !gets_new_pods {

@@ -33,7 +33,7 @@ fn only(services: &[&str], versions: [&str; 3]) -> StackSpec {
 }
 
 fn rollback(to: Option<u32>) -> StackSpec {
-    StackSpec { rollback: Some(Rollback { to, restore: None }), ..StackSpec::default() }
+    StackSpec { rollback: Some(Rollback { to, ..Rollback::default() }), ..StackSpec::default() }
 }
 
 impl Simulation {

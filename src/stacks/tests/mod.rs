@@ -162,7 +162,7 @@ impl Simulation {
             choice @ 7..=9 => {
                 let to = (choice == 9).then(|| self.random.random_range(1..=self.versions + 1));
                 let spec = StackSpec {
-                    rollback: Some(Rollback { to, restore: None }),
+                    rollback: Some(Rollback { to, ..Rollback::default() }),
                     prune,
                     ..StackSpec::default()
                 };

@@ -1,4 +1,4 @@
-//! `stack deploy` and `stack rollback`: submit a request, and follow it.
+//! `stack deploy`: submits a request, and follows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::compose::project::model::Project;
 use crate::compose::record::Record;
 use crate::compose::submission::Draft;
 use crate::model::stack::SHARE_IMAGES;
-use crate::model::stack::kind::{Rollback, Stack as StackObject, StackSpec};
+use crate::model::stack::kind::{Stack as StackObject, StackSpec};
 use crate::model::stack::parts::PartsError;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
@@ -416,58 +416,5 @@ async fn may_push(images: &Images<'_>) -> Result<bool> {
         Ok(_) => Ok(true),
         Err(status) if matches!(status.code, 403 | 404) => Ok(false),
         Err(status) => Err(status.into()),
-    }
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct RollBack {
-    /// The revision to restore, from `stack history` [default: the last successful one before the latest]
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u32).range(1..))]
-    to: Option<u32>,
-    /// Remove the services that the restored revision does not have
-    #[arg(long)]
-    prune: bool,
-    #[command(flatten)]
-    waiting: Waiting,
-}
-
-impl RollBack {
-    pub(crate) async fn run(&self, stack: &Stack<'_>) -> Result<()> {
-        let Stack { name, namespace, .. } = stack;
-        let result = self.submit_and_follow(stack).await;
-        result.with_context(|| {
-            format!("cannot roll back the stack {name:?} in the namespace {namespace}")
-        })
-    }
-
-    async fn submit_and_follow(&self, stack: &Stack<'_>) -> Result<()> {
-        let spec = StackSpec {
-            rollback: Some(Rollback { to: self.to, restore: None }),
-            prune: self.prune,
-            ..StackSpec::default()
-        };
-        // Even a request that the cluster refuses would stop a deployment in progress.
-        let object = stack.find_with_history().await?;
-        if let Some(number) = self.to {
-            let is_known =
-                object.status.revision(number).is_some_and(|found| found.record.is_some());
-            ensure!(is_known, "the history has no revision {number} that was deployed");
-        }
-
-        let submitted = stack.submit(&object, spec, None).await?;
-        let submitted = submitted
-            .context("somebody else has just changed the stack; see `ctl stack history`")?;
-
-        let restored =
-            follow::run(stack, &submitted, &self.waiting, &mut Warnings::default()).await?;
-        let has_changed = |rollout: &crate::model::stack::kind::Rollout| {
-            !rollout.is_repeat || rollout.services.values().any(|progress| progress.is_changed)
-        };
-        if !restored.status.deployment.as_ref().is_some_and(has_changed) {
-            notice!(
-                "Warning: no service changed; to go further back, see `ctl stack history` and pass --to"
-            );
-        }
-        Ok(())
     }
 }

@@ -234,6 +234,9 @@ impl Follower<'_> {
                 command("rollback", self.stack.name, self.stack.namespace)
             );
         }
+        if has_changed {
+            text += &super::rollback::advice(self.stack, &self.latest.status);
+        }
         if text.is_empty() { Ok(()) } else { output::print(&format!("\n{text}")) }
     }
 }

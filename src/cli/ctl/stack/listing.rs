@@ -7,6 +7,7 @@ use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::objects::{self, Stack, WORKLOADS, decode, empty_if_unreadable, explicit_namespace};
+use super::rollback;
 use super::{SERVICE_LABEL, STACK_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
@@ -233,10 +234,11 @@ pub(crate) async fn print_history(stack: &Stack<'_>) -> Result<()> {
             known(time),
             known(author),
             format!("{outcome:?}"),
+            rollback::describe_data(revision),
             describe_revision(revision),
         ]
     });
-    print_table(&["REVISION", "TIME", "AUTHOR", "OUTCOME", "CHANGES"], rows)?;
+    print_table(&["REVISION", "TIME", "AUTHOR", "OUTCOME", "DATA", "CHANGES"], rows)?;
 
     if let Some(number) = status.rollback_to {
         notice!(
@@ -244,6 +246,7 @@ pub(crate) async fn print_history(stack: &Stack<'_>) -> Result<()> {
             command("rollback", stack.name, stack.namespace)
         );
     }
+    rollback::advice(stack, &status).lines().for_each(|advice| notice!("{advice}"));
     Ok(())
 }
 

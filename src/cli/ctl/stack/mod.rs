@@ -9,7 +9,7 @@
 //! | `project` | turns a loaded project into a submission |
 //! | `variables` | the stored variables, and `stack env` |
 //! | `build` | builds images with the local Docker, and removes its old builds |
-//! | `deploy` | `stack deploy` and `stack rollback` |
+//! | `deploy`, `rollback` | `stack deploy` and `stack rollback` |
 //! | `control` | `stack stop`, `start` and `restart` |
 //! | `hooks` | names the stop hooks that have failed |
 //! | `request` | finds, writes and watches the Stack object |
@@ -48,6 +48,7 @@ pub(super) mod project;
 pub(super) mod remove;
 mod request;
 pub(super) mod restore;
+pub(super) mod rollback;
 pub(super) mod run;
 mod sites;
 pub(super) mod variables;

@@ -85,7 +85,7 @@ impl Restore {
 
         let to = (!version.is_saved).then_some(version.revision.number);
         let spec = StackSpec {
-            rollback: Some(Rollback { to, restore: Some(restore) }),
+            rollback: Some(Rollback { to, with_data: false, restore: Some(restore) }),
             prune: true,
             ..StackSpec::default()
         };
