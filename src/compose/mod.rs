@@ -1,6 +1,7 @@
 //! A Compose project's model, and its conversion to Kubernetes objects.
 //!
-//! `ctl stack` and the stack controller both use this folder, so it makes no request and prints nothing.
+//! `ctl stack` and the stack controller both use this folder, so it prints nothing. Only [`restore`] makes
+//! requests, and those only read.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -12,6 +13,7 @@
 //! | [`names`] | the names of a project's objects and images |
 //! | [`assembly`] | turns files and stored variables into a submission |
 //! | [`submission`] | what a client submits, and its conversion to a record |
+//! | [`restore`] | chooses the revision and the backups of a restore |
 //! | [`record`] | what a stack keeps of one revision |
 
 pub(crate) mod assembly;
@@ -21,5 +23,6 @@ pub(crate) mod mounted;
 pub(crate) mod names;
 pub(crate) mod project;
 pub(crate) mod record;
+pub(crate) mod restore;
 pub(crate) mod routes;
 pub(crate) mod submission;

@@ -26,6 +26,7 @@
 //! | [`schedules`] | starts the runs of scheduled services |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
+//! | [`drafts`] | the HTTP service through which the dashboard previews and submits, on every master |
 //! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
 
 mod changes;
@@ -33,6 +34,7 @@ mod collect;
 mod conditions;
 mod controller;
 mod data;
+mod drafts;
 mod error;
 mod execute;
 mod history;
@@ -63,6 +65,7 @@ mod watches;
 use std::sync::Arc;
 
 use self::controller::StackController;
+pub(crate) use self::drafts::DraftService;
 pub(crate) use self::scope::Context;
 use self::shared_networks::SharedNetworks;
 use self::takeover::TakeoverController;

@@ -32,6 +32,10 @@ const ROUTES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "/clusterd/v1/stacks",
+        &["/source", "/preview", "/submit", "/restore/plan", "/restore/submit"],
+    ),
+    (
         "/ui",
         &[
             "/auth/links",

@@ -170,6 +170,7 @@ fn for_variables(spec: StackSpec) -> StackSpec {
         renew_anonymous_volumes: false,
         no_start: false,
         force_recreate: false,
+        unattended: false,
         variables_only: true,
         ..spec
     }

@@ -37,6 +37,7 @@ use crate::reconcile::Informers;
 use crate::roles::node::Started;
 use crate::roles::scrape_targets;
 use crate::runtime::images::shared::{self as shared_images, ImageService};
+use crate::stacks::DraftService;
 use crate::stdx::cluster_time::ClusterTime;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -77,6 +78,14 @@ impl HttpService for DisabledService {
         let text = format!("{0} is turned off: this server runs with --disable {0}", self.feature);
         Err(Status::failure(404, "NotFound", text))
     }
+}
+
+fn new_draft_service(api: &Arc<Api>) -> SharedHttpService {
+    let api = api.clone();
+    let client_of = move |user: User| -> SharedClient {
+        Arc::new(LocalClient::new(api.clone(), user, "dashboard"))
+    };
+    Arc::new(DraftService::new(Arc::new(client_of)))
 }
 
 fn new_image_service(
@@ -159,6 +168,7 @@ impl Telemetry {
         let mut services = this.http_services(master, access);
         services.mounted.push(MountedService::new(this.start_change_history(master, api)));
         services.mounted.push(MountedService::new(Arc::new(GrantService::new(api.clone()))));
+        services.mounted.push(MountedService::new(new_draft_service(api)));
         api.mount_services(services);
         Ok(this)
     }

@@ -24,6 +24,7 @@ DIAGNOSIS = "/clusterd/v1/diagnosis"
 IMAGES = "/clusterd/v1/images"
 LOGS = "/clusterd/v1/logs"
 PROMETHEUS = "/clusterd/v1/prometheus/api/v1"
+STACKS = "/clusterd/v1/stacks"
 ALL_SERIES = '{__name__=~".+"}'
 # How long a stream is read.
 STREAM_SECONDS = 3
@@ -62,6 +63,20 @@ def selected(path: str, size: int, **parameters: object) -> str:
 def padded(path: str, method: str = "GET", refusals: tuple[int, ...] = (), **parameters: object) -> Route:
     """For a route whose work depends on the stored data, or on nothing. Only its list of parameters can grow."""
     return lambda size: Request(url(path, **parameters, n=names(size)), method, refusals=refusals)
+
+
+def pasted(route: str, stack: str, end: str = "") -> Route:
+    def request(size: int) -> Request:
+        services = "".join(f"  s{number}:\n    image: a\n" for number in range(min(size, 5000)))
+        files = [{"name": "compose.yaml", "text": f"services:\n{services}{end}"}]
+        return Request(f"{STACKS}/{route}", "POST", {"name": stack, "namespace": NAMESPACE, "files": files})
+
+    return request
+
+
+def restored(step: str) -> Route:
+    wish = {"name": "none", "namespace": NAMESPACE}
+    return lambda size: Request(url(f"{STACKS}/restore/{step}", n=names(size)), "POST", wish, (404,))
 
 
 def annotated(size: int) -> Manifest:
@@ -136,6 +151,11 @@ DOCUMENTS: dict[str, Route] = {
     "/ui/editor/merge": lambda size: Request(
         "/ui/editor/merge", "POST", {"base": {"n": [{"a": 1}] * size}, "text": "n:\n" + "- {a: 2}\n" * size}
     ),
+    f"{STACKS}/source": padded(f"{STACKS}/source", refusals=(404,), namespace=NAMESPACE, name="none"),
+    f"{STACKS}/preview": pasted("preview", "big"),
+    # Its last line is an error, so that the stack is loaded but never deployed.
+    f"{STACKS}/submit": pasted("submit", "big", "    depends_on: [none]\n"),
+    **{f"{STACKS}/restore/{step}": restored(step) for step in ["plan", "submit"]},
     IMAGES: padded(IMAGES, namespace=NAMESPACE),
     f"{IMAGES}/uploads": lambda size: Request(
         url(f"{IMAGES}/uploads", namespace=NAMESPACE, node="none", key="a", offset=0), "PUT", "a" * 1000 * size

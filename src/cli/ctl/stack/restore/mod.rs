@@ -1,30 +1,25 @@
 //! `stack restore`: chooses a revision and the copies of its data, asks, and has the cluster restore them.
 
-mod choice;
-mod version;
-
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::Namespace;
 
-use self::choice::{Action, Cluster, Item, Wish};
-use self::version::Version;
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
 use super::local_node;
-use super::objects::{self, Stack, empty_if_unreadable};
+use super::objects::Stack;
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::past_time::parse_time;
 use crate::cli::ctl::volumes::bound_paths;
-use crate::cli::ctl::volumes::objects::list;
 use crate::cli::ctl::volumes::operations::Operations;
 use crate::cli::ctl::{prompt, restore};
 use crate::compose::project::normalize::clean;
+use crate::compose::restore::{Action, Cluster, Item, Options, Plan, Version};
 use crate::model::stack::command;
-use crate::model::stack::kind::{Revision, Rollback, Stack as StackObject, StackSpec};
+use crate::model::stack::kind::{Revision, Stack as StackObject};
 use crate::object::time;
 use crate::reconcile::{Object, ObjectKey, get};
 
@@ -61,8 +56,9 @@ impl Restore {
         }
 
         let object = stack.find().await?.filter(|object| object.status.latest_accepted().is_some());
-        let (version, items, cluster) = self.choose(stack, object.as_ref()).await?;
-        self.confirm(&version, &items).await?;
+        let plan = self.plan(stack, object.as_ref()).await?;
+        let Plan { version, items, .. } = &plan;
+        self.confirm(version, items).await?;
 
         for item in items.iter().filter(|item| item.is_restored()) {
             if let Some(path) = &item.path {
@@ -72,24 +68,17 @@ impl Restore {
         }
 
         let latest = stack.find_or_create().await?;
-        let mut restore =
-            choice::request(&items, cluster.moves(&version.record, &items, self.node.as_deref())?);
+        let mut saved = None;
         if version.is_saved {
             let record = Some(stack.store(&latest, &version.record).await?);
             let mut private_data = None;
             if let Some(data) = &version.data {
                 private_data = Some(stack.store(&latest, data).await?);
             }
-            restore.revision = Some(Revision { record, private_data, ..version.revision.clone() });
+            saved = Some(Revision { record, private_data, ..version.revision.clone() });
         }
 
-        let to = (!version.is_saved).then_some(version.revision.number);
-        let spec = StackSpec {
-            rollback: Some(Rollback { to, with_data: false, restore: Some(restore) }),
-            prune: true,
-            ..StackSpec::default()
-        };
-        let submitted = stack.submit(&latest, spec, None).await?;
+        let submitted = stack.submit(&latest, plan.spec(saved), None).await?;
         let submitted = submitted
             .context("somebody else has just changed the stack; see `ctl stack history`")?;
 
@@ -102,60 +91,20 @@ impl Restore {
         Ok(())
     }
 
-    async fn choose(
-        &self,
-        stack: &Stack<'_>,
-        object: Option<&StackObject>,
-    ) -> Result<(Version, Vec<Item>, Cluster)> {
-        let cluster = read_cluster(stack).await?;
-        let now = Timestamp::now();
+    async fn plan(&self, stack: &Stack<'_>, object: Option<&StackObject>) -> Result<Plan> {
+        let mut cluster = Cluster::read(stack.requests()).await?;
+        let nodes = Vec::from_iter(cluster.nodes.iter().map(Object::to_value));
+        cluster.local_node = local_node::find(&nodes);
+
         let mut directories = Vec::new();
         for directory in &self.directory {
             directories.push(clean(&std::path::absolute(directory)?));
         }
+        let options =
+            Options { at: self.at, undo: self.undo, directories, node: self.node.clone() };
 
-        let mut wish = Wish {
-            stack: stack.name,
-            until: self.at,
-            replaced_since: None,
-            keeps_present: object.is_none() && self.at.is_none(),
-            directories,
-            node: self.node.as_deref(),
-        };
-        let mut version = if self.undo {
-            let (version, since) =
-                Version::before_last_restore(stack, object, &cluster.copies).await?;
-            wish.replaced_since = Some(since);
-            version
-        } else {
-            Version::at(stack, object, self.at.unwrap_or(now)).await?
-        };
-        let mut items = cluster.choose(&wish, &version)?;
-
-        // The revision must be the one that wrote the data, which a later one may have migrated.
-        let data_time = cluster
-            .time_of(&items, self.at.is_none())
-            .filter(|_time| !self.undo && !wish.keeps_present);
-        let earlier = data_time.and_then(|time| Some((time, object?.status.success_at(time)?)));
-        if let Some((time, _)) = earlier
-            .filter(|(_, earlier)| earlier.number < version.revision.number && !version.is_saved)
-        {
-            version = Version::at(stack, object, time).await?;
-            items = cluster.choose(&wish, &version)?;
-        }
-
-        for directory in &wish.directories {
-            let is_known = items.iter().any(|item| item.path.as_ref() == Some(directory));
-            ensure!(is_known, "--directory: the stack does not bind {}", directory.display());
-        }
-        let has_nothing = !items.is_empty() && items.iter().all(|item| item.copy.is_none());
-        if has_nothing && !wish.keeps_present {
-            bail!(
-                "there is no copy of the stack's data of that time; see `ctl volume ls -n {}`",
-                stack.namespace
-            );
-        }
-        Ok((version, items, cluster))
+        let from_snapshot = async |at| saved_version(stack, at).await;
+        Plan::make(stack.requests(), object, &cluster, &options, from_snapshot).await
     }
 
     async fn confirm(&self, version: &Version, items: &[Item]) -> Result<()> {
@@ -194,23 +143,18 @@ impl Restore {
     }
 }
 
-async fn read_cluster(stack: &Stack<'_>) -> Result<Cluster> {
-    let Stack { session, namespace, .. } = stack;
-    let nodes = empty_if_unreadable(objects::list(session, &["nodes"], "", "").await);
-    let listed = list::<PersistentVolumeClaim>(&session.http, "", "").await;
-    let hides_other_claims = listed.as_ref().is_err_and(|status| status.code == 403);
-    let all_claims =
-        if hides_other_claims { list(&session.http, namespace, "").await? } else { listed? };
-    let (claims, other_claims) =
-        all_claims.into_iter().partition(|claim| claim.namespace() == *namespace);
+/// Returns the revision that ran at a time, from a cluster snapshot.
+async fn saved_version(stack: &Stack<'_>, at: Timestamp) -> Result<Version> {
+    let lacking =
+        || format!("the cluster has no revision of the stack {} of that time", stack.name);
+    let choice = [("stack", stack.name), ("at", &time::seconds(at))];
+    let saved = restore::read_snapshot(stack.session, stack.namespace, &choice).await;
+    let saved = saved.with_context(lacking)?;
+    let found =
+        saved.stack(stack.name, at).and_then(|object| object.status.success_at(at).cloned());
+    let revision = found.with_context(lacking)?;
 
-    let copies = list(&session.http, namespace, "").await?;
-    Ok(Cluster {
-        local_node: local_node::find(&nodes),
-        nodes: objects::decode(nodes)?,
-        claims,
-        other_claims,
-        hides_other_claims,
-        copies,
-    })
+    let record = revision.record.clone().unwrap_or_default().read_saved(&saved.objects)?;
+    let data = revision.private_data.as_ref().map(|parts| parts.read_saved(&saved.objects));
+    Ok(Version { data: data.transpose()?, revision, record, is_saved: true })
 }

@@ -21,7 +21,7 @@ use crate::object::{meta, time};
 use crate::reconcile::Object;
 
 /// What the user asks for.
-pub(super) struct Wish<'a> {
+pub(crate) struct Wish<'a> {
     pub stack: &'a str,
     pub until: Option<Timestamp>,
     /// With this, the copies are what a restore has replaced since then.
@@ -34,7 +34,7 @@ pub(super) struct Wish<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     /// Empty if the user may not list them.
     pub nodes: Vec<Node>,
     pub local_node: Option<String>,
@@ -47,7 +47,7 @@ pub(super) struct Cluster {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Replace,
     FillIfMissing,
     Keep,
@@ -57,7 +57,7 @@ pub(super) enum Action {
 
 /// One PVC of the revision.
 #[derive(Debug)]
-pub(super) struct Item {
+pub(crate) struct Item {
     pub claim: String,
     pub description: String,
     pub path: Option<PathBuf>,
@@ -74,11 +74,11 @@ pub(super) struct Item {
 }
 
 impl Item {
-    pub(super) fn is_restored(&self) -> bool {
+    pub(crate) fn is_restored(&self) -> bool {
         matches!(self.action, Action::Replace | Action::FillIfMissing)
     }
 
-    pub(super) fn describe_action(&self) -> String {
+    pub(crate) fn describe_action(&self) -> String {
         match (self.action, self.protection) {
             (Action::Replace, _) if self.may_exist => "overwrite".to_owned(),
             (Action::Replace, _) => "restore".to_owned(),
@@ -127,7 +127,7 @@ impl Cluster {
         self.claims.iter().find(|claim| claim.name() == name)
     }
 
-    pub(super) fn choose(&self, wish: &Wish<'_>, version: &Version) -> Result<Vec<Item>> {
+    pub(crate) fn choose(&self, wish: &Wish<'_>, version: &Version) -> Result<Vec<Item>> {
         let first = first_claims(wish.stack, &version.record);
         let present = self.claims.iter().map(|claim| claim.name());
         let names = present.chain(self.copies.iter().map(|copy| copy.spec.claim.as_str()));
@@ -295,7 +295,7 @@ impl Cluster {
     }
 
     /// Returns the successor of each node that the stack leaves.
-    pub(super) fn moves(
+    pub(crate) fn moves(
         &self,
         record: &Record,
         items: &[Item],
@@ -319,7 +319,7 @@ impl Cluster {
 
     /// Returns the last time at which the stack is known to have had the chosen data. A volume that has not
     /// changed gets no new backup, so for the `newest` copies its condition may know a later time.
-    pub(super) fn time_of(&self, items: &[Item], newest: bool) -> Option<Timestamp> {
+    pub(crate) fn time_of(&self, items: &[Item], newest: bool) -> Option<Timestamp> {
         let times = items.iter().filter(|item| item.is_restored()).map(|item| {
             let condition =
                 self.claim(&item.claim).and_then(|claim| claim_condition(claim, BACKED_UP));
@@ -333,7 +333,7 @@ impl Cluster {
 }
 
 /// Returns what the cluster is to do.
-pub(super) fn request(items: &[Item], moves: BTreeMap<String, String>) -> Restore {
+pub(crate) fn request(items: &[Item], moves: BTreeMap<String, String>) -> Restore {
     let mut data = Vec::new();
     let mut by_node = BTreeMap::<&str, BTreeMap<String, String>>::new();
     let mut newest = None;

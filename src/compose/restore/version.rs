@@ -1,17 +1,16 @@
-//! Finds the revision to restore: in the Stack's history, or else in a cluster snapshot.
+//! Finds the revision to restore in a Stack's history.
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 
-use crate::cli::ctl::restore::read_snapshot;
-use crate::cli::ctl::stack::objects::Stack;
 use crate::compose::record::Record;
 use crate::compose::submission::PrivateData;
 use crate::model::stack::kind::{Outcome, Revision, Stack as StackObject};
+use crate::model::stack::requests::Requests;
 use crate::model::volume_operations::{BackupKind, VolumeBackup};
 use crate::object::time;
 
-pub(super) struct Version {
+pub(crate) struct Version {
     pub revision: Revision,
     pub record: Record,
     pub data: Option<PrivateData>,
@@ -20,9 +19,8 @@ pub(super) struct Version {
 }
 
 impl Version {
-    async fn of_history(stack: &Stack<'_>, revision: &Revision) -> Result<Self> {
-        let client = &stack.session.http;
-        let namespace = stack.namespace;
+    pub(super) async fn of_history(stack: Requests<'_>, revision: &Revision) -> Result<Self> {
+        let Requests { client, namespace, .. } = stack;
         let record = revision.record.clone().unwrap_or_default().read(client, namespace).await?;
         let data = match &revision.private_data {
             Some(parts) => Some(parts.read(client, namespace).await?),
@@ -31,37 +29,9 @@ impl Version {
         Ok(Self { revision: revision.clone(), record, data, is_saved: false })
     }
 
-    /// Returns the revision that ran at a time.
-    pub(super) async fn at(
-        stack: &Stack<'_>,
-        object: Option<&StackObject>,
-        at: Timestamp,
-    ) -> Result<Self> {
-        if let Some(revision) = object.and_then(|object| object.status.success_at(at)) {
-            return Self::of_history(stack, revision).await;
-        }
-
-        let lacking =
-            || format!("the cluster has no revision of the stack {} of that time", stack.name);
-        let choice = [("stack", stack.name), ("at", &time::seconds(at))];
-        let saved =
-            read_snapshot(stack.session, stack.namespace, &choice).await.with_context(lacking)?;
-        let found =
-            saved.stack(stack.name, at).and_then(|object| object.status.success_at(at).cloned());
-        let revision = found.with_context(lacking)?;
-
-        let record = revision.record.clone().unwrap_or_default().read_saved(&saved.objects)?;
-        let data = revision
-            .private_data
-            .as_ref()
-            .map(|parts| parts.read_saved(&saved.objects))
-            .transpose()?;
-        Ok(Self { revision, record, data, is_saved: true })
-    }
-
     /// Returns the revision that ran before the last restore, and when that restore was asked for.
-    pub(super) async fn before_last_restore(
-        stack: &Stack<'_>,
+    pub(crate) async fn before_last_restore(
+        stack: Requests<'_>,
         object: Option<&StackObject>,
         copies: &[VolumeBackup],
     ) -> Result<(Self, Timestamp)> {
