@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`project`] | loads Compose files, and holds the merged project |
 //! | [`mounted`] | the local files that become Secrets and ConfigMaps |
+//! | [`build_options`] | turns a service's `build` into the options of `docker build` |
 //! | [`routes`] | decides which host names lead to which services |
 //! | [`convert`] | turns a project into manifests |
 //! | [`isolation`] | the NetworkPolicy of a service |
@@ -17,6 +18,7 @@
 //! | [`record`] | what a stack keeps of one revision |
 
 pub(crate) mod assembly;
+pub(crate) mod build_options;
 pub(crate) mod convert;
 pub(crate) mod isolation;
 pub(crate) mod mounted;

@@ -13,7 +13,7 @@ use crate::client::User;
 use crate::interfaces::fan_out::{NodeService, NodeServices, StreamingNodeService};
 use crate::interfaces::node::SharedNodeStreams;
 use crate::model::request_path::{ROUTE_SERVICE, SOCKET_SERVICE};
-use crate::model::stack::node_calls;
+use crate::model::stack::{git_calls, node_calls};
 use crate::model::volume_copies;
 use crate::net::options::PodNetworkBackend;
 use crate::object::Value;
@@ -60,6 +60,7 @@ pub struct Started {
     volumes: Arc<dyn StreamingNodeService>,
     sockets: Arc<dyn NodeService>,
     stacks: Arc<dyn NodeService>,
+    git: Arc<dyn NodeService>,
     traffic: Arc<Traffic>,
 }
 
@@ -74,6 +75,7 @@ impl Started {
         services.insert(ROUTE_SERVICE, Arc::new(self.traffic.ingress.clone()));
         services.insert(SOCKET_SERVICE, self.sockets.clone());
         services.insert(node_calls::NODE_SERVICE, self.stacks.clone());
+        services.insert(git_calls::NODE_SERVICE, self.git.clone());
     }
 
     /// Waits until the Service proxy has programmed its rules.
@@ -167,6 +169,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let volumes = node.volume_service();
     let sockets = node.socket_service();
     let stacks = node.stack_service();
+    let git = node.git_service(&options.docker_host);
     let images = node.share_images();
     super::scrape_targets::add_network_metrics(&node, traffic.ingress.clone());
     if let Some(listener) = options.kubelet {
@@ -174,7 +177,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     }
 
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&base.data_dir)).start();
-    Ok(Started { streams, pods, images, volumes, sockets, stacks, traffic })
+    Ok(Started { streams, pods, images, volumes, sockets, stacks, git, traffic })
 }
 
 fn add_process_metrics(node: &runtime::Node) {

@@ -15,6 +15,7 @@
 //! | `credentials` | pod certificates and trust bundles for projected volumes |
 //! | `cgroups`, `eviction` | the pod cgroup hierarchy; eviction under resource pressure |
 //! | `static_pods`, `devices` | pods from manifest files; device plugins and the drivers of claims (`dra`) |
+//! | `git_service` | polls, loads and builds the repositories that stacks follow |
 //! | `shutdown` | graceful node shutdown |
 //! | [`node`] | the Node object and its Lease, log files for collectors, host cleanup |
 //! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
@@ -32,6 +33,7 @@ pub(crate) mod devices;
 pub mod engine;
 mod engine_outage;
 pub(crate) mod eviction;
+mod git_service;
 mod grpc;
 mod hook_output;
 mod host;

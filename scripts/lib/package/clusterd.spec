@@ -15,7 +15,7 @@ Release: 1
 Summary: Kubernetes in one executable
 License: Apache-2.0
 Requires: util-linux
-Recommends: (moby-engine or docker-ce), dbus, ca-certificates, restic
+Recommends: (moby-engine or docker-ce), dbus, ca-certificates, restic, git-core
 Suggests: nftables, nfs-utils, bash-completion
 
 %description

@@ -314,6 +314,7 @@ fn finish(
     let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "_-".contains(c)), "");
     name.trim_start_matches(['_', '-']).clone_into(&mut project.name_in_compose);
 
+    project.missing_variables = reader.shared.unset.keys().cloned().collect();
     project.warnings = reader.shared.unset_warnings();
     project.warnings.append(&mut reader.shared.warnings);
     support::report(&root, &mut project);

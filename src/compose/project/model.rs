@@ -32,6 +32,9 @@ pub(crate) struct Project {
     /// The name that Docker Compose gives the project by default.
     #[serde(skip)]
     pub name_in_compose: String,
+    /// The variables that the project uses without a default, and that have no value.
+    #[serde(skip)]
+    pub missing_variables: BTreeSet<String>,
     /// Unset variables and keys without effect, each with its location.
     #[serde(skip)]
     pub(super) warnings: Vec<Remark>,

@@ -60,7 +60,7 @@ pub(super) struct Shared {
     /// The key of the `env_file` that is being read, if it is one.
     pub env_file: Option<String>,
     /// The warning about the first use of each variable that has neither a value nor a default.
-    unset: BTreeMap<String, Remark>,
+    pub unset: BTreeMap<String, Remark>,
 }
 
 impl Shared {

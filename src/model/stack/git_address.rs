@@ -31,11 +31,12 @@ fn has_only(text: &str, punctuation: &str) -> bool {
 impl Address {
     pub(crate) fn parse(text: &str) -> Result<Self, AddressError> {
         // In the short form, a path without a leading slash starts at the user's home.
-        let short = text.split_once(':').filter(|_| !text.contains("://"));
+        let short = if text.contains("://") { None } else { text.split_once(':') };
         let long = short.map_or(text.to_owned(), |(login, path)| format!("ssh://{login}/{path}"));
         let url = Url::parse(&long).map_err(|_| AddressError::Malformed)?;
 
-        let (scheme, user) = (url.scheme(), url.username());
+        let scheme = url.scheme();
+        let user = url.username();
         let is_ssh = scheme == "ssh";
         if url.password().is_some() || !(is_ssh || user.is_empty()) {
             return Err(AddressError::HasLogin);

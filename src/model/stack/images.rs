@@ -49,6 +49,18 @@ pub(crate) fn pins_in(annotation: Option<&str>) -> Pins {
     annotation.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
+/// Returns the name of an image without its tag.
+pub(crate) fn repository(image: &str) -> &str {
+    let tagged = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    tagged.map_or(image, |(repository, _)| repository)
+}
+
+/// Returns the name that a stack gives to a build of `image` with this ID.
+pub(crate) fn name_with_id(image: &str, id: &str) -> String {
+    let short: String = id.trim_start_matches("sha256:").chars().take(12).collect();
+    format!("{}{BUILD_TAG}{short}", repository(image))
+}
+
 /// Returns the repository of a name that a stack has given to a build.
 pub(crate) fn repository_of_build(name: &str) -> Option<&str> {
     let (repository, id) = familiar_name(name).rsplit_once(BUILD_TAG)?;

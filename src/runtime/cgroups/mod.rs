@@ -3,6 +3,7 @@
 //! Docker creates each container's cgroup below its pod's. The hierarchy is created for the first pod. If
 //! that fails, pods run in Docker's default cgroup, with only their containers' limits.
 
+mod build;
 mod container;
 mod hierarchy;
 mod hugetlb;
@@ -19,6 +20,7 @@ use self::manager::Root;
 use super::SharedKubelet;
 use crate::volume_worker::freezer;
 
+pub(super) use build::BuildCgroup;
 pub(super) use container::{needs_memory_options, set_container_memory_options};
 pub(super) use hugetlb::HugePageLimits;
 pub(super) use limits::{CgroupLimits, PIDS_MAX};
@@ -45,8 +47,13 @@ pub(super) fn start(kubelet: &SharedKubelet) {
 
 /// Returns the root directories of the cgroups of the node in `node_dir`.
 pub(crate) fn list_hierarchy(node_dir: &Path) -> Vec<PathBuf> {
-    let existing = Hierarchy::existing(&hierarchy::root_name(node_dir));
-    existing.iter().flat_map(|hierarchy| hierarchy.directories(&[])).collect()
+    existing_roots(node_dir).iter().flat_map(|hierarchy| hierarchy.directories(&[])).collect()
+}
+
+/// Returns the cgroups of the node's pods and of its builds.
+fn existing_roots(node_dir: &Path) -> Vec<Hierarchy> {
+    let names = [hierarchy::root_name(node_dir), build::root_name(node_dir)];
+    names.iter().flat_map(|name| Hierarchy::existing(name)).collect()
 }
 
 /// Returns the freezer cgroups of the node's pods, by their containers' cgroup parent. Does blocking I/O.
@@ -76,7 +83,7 @@ pub(crate) fn thaw_pods(node_dir: &Path) {
 
 /// Removes all cgroups of the node in `node_dir`, after its containers have been removed.
 pub(crate) async fn remove_hierarchy(node_dir: &Path) -> anyhow::Result<()> {
-    for hierarchy in Hierarchy::existing(&hierarchy::root_name(node_dir)) {
+    for hierarchy in existing_roots(node_dir) {
         hierarchy.remove(&[]).await?;
     }
     Ok(())

@@ -32,10 +32,10 @@ struct PullFailure {
 
 /// One lock for each name that is locked or waited for.
 #[derive(Default)]
-pub(super) struct NamedLocks(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub(in crate::runtime) struct NamedLocks(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 impl NamedLocks {
-    pub(super) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub(in crate::runtime) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);

@@ -61,6 +61,7 @@ use super::{Host, SharedKubelet};
 use crate::reconcile::{EventType, Object};
 
 pub(crate) use manager::Images;
+pub(super) use manager::NamedLocks;
 pub(crate) use reference::with_tag;
 
 /// How long the status shows ErrImagePull before it changes to ImagePullBackOff.

@@ -21,6 +21,7 @@ use self::engine_watch::{EngineWatcher, LogFiles};
 use self::state::JobMetrics;
 use self::sync_loop::{SyncLoop, Workers};
 use super::engine::SharedEngine;
+use super::git_service::GitService;
 use super::images::Images;
 use super::images::shared::{self, ImageSharing};
 use super::node::log_links::LogLinks;
@@ -197,6 +198,11 @@ impl Node {
     /// Returns the service that answers the stack controller.
     pub(crate) fn stack_service(&self) -> Arc<dyn NodeService> {
         Arc::new(StackService(self.kubelet.clone()))
+    }
+
+    /// Returns the service that reads Git repositories, and builds with the Docker at `docker_host`.
+    pub(crate) fn git_service(&self, docker_host: &str) -> Arc<dyn NodeService> {
+        Arc::new(GitService::new(self.kubelet.clone(), docker_host))
     }
 
     /// Lets pods use the images that are pushed to the cluster, once the result has been connected.

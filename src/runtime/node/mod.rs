@@ -102,14 +102,18 @@ pub(super) fn read_meminfo_field(field: &str) -> Option<i64> {
     Some(line.trim().trim_end_matches("kB").trim().parse::<i64>().ok()? << 10)
 }
 
-/// Returns the configured and the well-known node labels.
-pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
-    let arch = match std::env::consts::ARCH {
+/// Returns the host's architecture, as Go and Docker name it.
+pub(super) fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
-    };
+    }
+}
 
+/// Returns the configured and the well-known node labels.
+pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
+    let arch = architecture();
     let mut labels = config.labels.clone();
     for (key, value) in [
         (label::HOSTNAME, config.name.as_str()),

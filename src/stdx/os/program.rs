@@ -13,7 +13,14 @@ use crate::stdx::encoding::duration;
 /// The `PATH` of a program that does not inherit our environment.
 pub(crate) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Further output is discarded.
-const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
+
+/// Which part of each of a program's outputs to keep, and how many bytes of it.
+#[derive(Clone, Copy)]
+pub(crate) enum Keep {
+    Start(usize),
+    End(usize),
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
@@ -24,14 +31,23 @@ pub(crate) enum RunError {
 }
 
 pub(crate) async fn run(
+    program: Command,
+    input: String,
+    timeout: Duration,
+) -> Result<Output, RunError> {
+    run_and_keep(program, input, timeout, Keep::Start(OUTPUT_BYTES_MAX)).await
+}
+
+pub(crate) async fn run_and_keep(
     mut program: Command,
     input: String,
     timeout: Duration,
+    keep: Keep,
 ) -> Result<Output, RunError> {
     program.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut group = ProcessGroup(program.process_group(0).spawn()?);
 
-    match tokio::time::timeout(timeout, communicate(&mut group.0, input)).await {
+    match tokio::time::timeout(timeout, communicate(&mut group.0, input, keep)).await {
         Ok(output) => Ok(output?),
         Err(_) => Err(RunError::Timeout(timeout)),
     }
@@ -50,7 +66,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-async fn communicate(child: &mut Child, input: String) -> io::Result<Output> {
+async fn communicate(child: &mut Child, input: String, keep: Keep) -> io::Result<Output> {
     let stdin = child.stdin.take();
     let write = async move {
         // A program may exit without reading. Its exit status then tells more than the broken pipe.
@@ -60,15 +76,19 @@ async fn communicate(child: &mut Child, input: String) -> io::Result<Output> {
     };
 
     let ((), stdout, stderr) =
-        tokio::join!(write, read_start(child.stdout.take()), read_start(child.stderr.take()));
+        tokio::join!(write, read(child.stdout.take(), keep), read(child.stderr.take(), keep));
     Ok(Output { stdout: stdout?, stderr: stderr?, status: child.wait().await? })
 }
 
-async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
-    let mut start = Vec::new();
-    if let Some(mut pipe) = pipe {
-        (&mut pipe).take(OUTPUT_BYTES_MAX).read_to_end(&mut start).await?;
-        tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
+async fn read(pipe: Option<impl AsyncRead + Unpin>, keep: Keep) -> io::Result<Vec<u8>> {
+    let mut kept = Vec::new();
+    let Some(mut pipe) = pipe else { return Ok(kept) };
+
+    while (&mut pipe).take(64 << 10).read_to_end(&mut kept).await? > 0 {
+        match keep {
+            Keep::Start(bytes) => kept.truncate(bytes),
+            Keep::End(bytes) => drop(kept.drain(..kept.len().saturating_sub(bytes))),
+        }
     }
-    Ok(start)
+    Ok(kept)
 }

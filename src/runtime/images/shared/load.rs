@@ -151,7 +151,7 @@ pub(super) async fn check_room_in_docker(host: &Host, bytes: u64) -> Result<()> 
 }
 
 /// Returns a pull secret that no pod has. Only the catalog gives access to a pushed image.
-fn login_of_nobody() -> Login {
+pub(super) fn login_of_nobody() -> Login {
     let credentials = Credentials { password: ids::uid(), ..Credentials::default() };
     Login { credentials, owner_uid: Some(String::new()) }
 }

@@ -10,11 +10,13 @@
 //! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
 //! | `archive`, `store` | verification, and the files on a node |
 //! | `commit`, `layers` | how a received archive is completed, and the format that has each layer once |
+//! | `built` | the images that this node builds from Git repositories |
 //! | `placement`, `upkeep` | which nodes keep a copy, and the task that sees to it |
 //! | `pulled`, `scratch` | the same transfer for images from registries, and its temporary files |
 
 mod archive;
 mod backup;
+pub(in crate::runtime) mod built;
 mod cleanup;
 mod commit;
 mod earlier;

@@ -5,44 +5,31 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 
-use crate::cli::ctl::images;
-use crate::compose::project::builds::{Build, BuildInputs, SERVICE_CONTEXT};
-use crate::compose::project::model::{Data, Pairs, Ulimit};
+use super::project::builds::{Build, SERVICE_CONTEXT};
+use super::project::model::{Data, Pairs, Ulimit};
 use crate::model::stack_variables::is_credential;
 
 /// The starts of the names of variables that change what the `docker` command does.
 const DOCKER_VARIABLES: [&str; 7] =
     ["DOCKER_", "BUILDX_", "BUILDKIT_", "HTTP", "ALL_", "SSH_", "SSL_"];
 
+pub(crate) fn steers_docker(variable: &str) -> bool {
+    let upper = variable.to_uppercase();
+    DOCKER_VARIABLES.iter().any(|start| upper.starts_with(start))
+}
+
 /// What builds an image.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Builder {
+pub(crate) enum Builder {
     Classic,
     /// BuildKit on Docker's own image store, which exports a cache only inside the image.
     BuildKit,
     BuildKitWithExport,
 }
 
-impl Builder {
-    /// Finds the builder that `docker build` uses. `is_asked_for` says whether it gets `DOCKER_BUILDKIT=1`.
-    pub(super) async fn find(is_asked_for: bool) -> Self {
-        let has_buildkit = match std::env::var("DOCKER_BUILDKIT").unwrap_or_default().as_str() {
-            "" => is_asked_for || images::docker(&["buildx", "version"]).await.is_ok(),
-            choice => !["0", "f", "false"].contains(&choice.to_lowercase().as_str()),
-        };
-        if !has_buildkit {
-            return Self::Classic;
-        }
-
-        let store = images::docker(&["info", "--format={{.DriverStatus}}"]).await;
-        let exports = store.is_ok_and(|store| store.contains("io.containerd.snapshotter"));
-        if exports { Self::BuildKitWithExport } else { Self::BuildKit }
-    }
-}
-
 /// The options of one `docker build`, without its tags and its context.
 #[derive(Default)]
-pub(super) struct Invocation {
+pub(crate) struct Invocation {
     pub options: Vec<String>,
     /// Carries the private values, because other users of a machine can read a process's arguments.
     pub environment: Pairs,
@@ -61,9 +48,9 @@ fn csv_field(text: &str) -> String {
 
 impl Invocation {
     /// `bases` has the image of each service that the build uses as a context.
-    pub(super) fn new(
+    pub(crate) fn new(
         build: &Build,
-        inputs: &BuildInputs,
+        secrets: &BTreeMap<String, Data>,
         bases: &BTreeMap<&str, String>,
         builder: Builder,
     ) -> Result<Self> {
@@ -83,12 +70,12 @@ impl Invocation {
         }
         for secret in &build.secrets {
             let id = secret.target.as_ref().unwrap_or(&secret.source);
-            invocation.add_secret(id, &secret.source, inputs.secrets.get(&secret.source))?;
+            invocation.add_secret(id, &secret.source, secrets.get(&secret.source))?;
         }
         Ok(invocation)
     }
 
-    pub(super) fn add(&mut self, flag: &str, value: &str) {
+    pub(crate) fn add(&mut self, flag: &str, value: &str) {
         self.options.push(format!("--{flag}={value}"));
     }
 
@@ -131,9 +118,7 @@ impl Invocation {
 
     fn add_arguments(&mut self, arguments: &Pairs) {
         for (name, value) in arguments {
-            let upper = name.to_uppercase();
-            let steers_docker = DOCKER_VARIABLES.iter().any(|start| upper.starts_with(start));
-            if is_credential(name, value) && !steers_docker {
+            if is_credential(name, value) && !steers_docker(name) {
                 // Docker takes an argument without a value from its environment.
                 self.add("build-arg", name);
                 self.environment.insert(name.clone(), value.clone());
@@ -213,7 +198,8 @@ mod tests {
               secrets: {{file: {{file: 'a,b'}}, token: {{environment: FROM_DOT_ENV}}}}}}"
         ))?;
         let build = project.services["web"].build.as_ref().unwrap();
-        Invocation::new(build, &build.inputs, &[("base", "app-base:1".to_owned())].into(), builder)
+        let bases = [("base", "app-base:1".to_owned())].into();
+        Invocation::new(build, &build.inputs.secrets, &bases, builder)
     }
 
     #[test]

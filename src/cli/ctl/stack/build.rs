@@ -1,8 +1,6 @@
 //! Builds the images of services with the `docker` command, which knows `.dockerignore`, BuildKit and the
 //! user's logins.
 
-mod command;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Stdio;
@@ -10,13 +8,13 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
-use self::command::{Builder, Invocation};
 use crate::cli::ctl::images;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::temp_dir::TempDir;
+use crate::compose::build_options::{Builder, Invocation};
 use crate::compose::project::builds::{Build, BuildInputs};
 use crate::compose::project::model::{Pairs, Service};
-use crate::model::stack::images::{BUILD_TAG, familiar_name, repository_of_build};
+use crate::model::stack::images::{familiar_name, name_with_id, repository, repository_of_build};
 use crate::stdx::ids;
 
 /// Builds `image`, and returns a second name that depends on its content. With that name a changed image is
@@ -75,8 +73,8 @@ impl<'a> Builds<'a> {
         }
 
         let asks_for_buildkit = must_ask_for_buildkit(build).await;
-        let builder = Builder::find(asks_for_buildkit).await;
-        let mut invocation = Invocation::new(build, self.inputs, &self.bases, builder)?;
+        let builder = find_builder(asks_for_buildkit).await;
+        let mut invocation = Invocation::new(build, &self.inputs.secrets, &self.bases, builder)?;
         if asks_for_buildkit {
             invocation.environment.insert("DOCKER_BUILDKIT".to_owned(), "1".to_owned());
         }
@@ -116,6 +114,21 @@ impl<'a> Builds<'a> {
         }
         Ok(own_name)
     }
+}
+
+/// Finds the builder that `docker build` uses. `is_asked_for` says whether it gets `DOCKER_BUILDKIT=1`.
+async fn find_builder(is_asked_for: bool) -> Builder {
+    let has_buildkit = match std::env::var("DOCKER_BUILDKIT").unwrap_or_default().as_str() {
+        "" => is_asked_for || images::docker(&["buildx", "version"]).await.is_ok(),
+        choice => !["0", "f", "false"].contains(&choice.to_lowercase().as_str()),
+    };
+    if !has_buildkit {
+        return Builder::Classic;
+    }
+
+    let store = images::docker(&["info", "--format={{.DriverStatus}}"]).await;
+    let exports = store.is_ok_and(|store| store.contains("io.containerd.snapshotter"));
+    if exports { Builder::BuildKitWithExport } else { Builder::BuildKit }
 }
 
 /// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
@@ -198,16 +211,6 @@ fn advice_for_foreign_build(platform: &str) -> String {
 
 pub(super) async fn push(image: &str) -> Result<()> {
     docker(&["push", "--", image].map(str::to_owned), &Pairs::new()).await
-}
-
-fn repository(image: &str) -> &str {
-    let tagged = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    tagged.map_or(image, |(repository, _)| repository)
-}
-
-fn name_with_id(image: &str, id: &str) -> String {
-    let short: String = id.trim_start_matches("sha256:").chars().take(12).collect();
-    format!("{}{BUILD_TAG}{short}", repository(image))
 }
 
 async fn docker(arguments: &[String], environment: &Pairs) -> Result<()> {
