@@ -14,7 +14,7 @@ use crate::reconcile::Object;
 /// The history has this many revisions that were accepted, and as many that were not.
 const KEPT: usize = 10;
 /// The most images that a line of the history names.
-const IMAGES_MAX: usize = 20;
+pub(super) const IMAGES_MAX: usize = 20;
 /// The most notes, and the most warnings, that a deployment records.
 const LINES_MAX: usize = 100;
 const LINE_LENGTH_MAX: usize = 1000;
@@ -57,6 +57,7 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         time: author.time.clone(),
         restores: restores.filter(|_number| !is_saved),
         is_plain_rollback: rollback.is_some_and(|rollback| rollback.to.is_none()) && !is_saved,
+        is_update: stack.spec.update.is_some(),
         restores_data: stack.spec.restores_data(),
         ..Revision::default()
     });
@@ -163,6 +164,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     let Some(mut revision) = status.history.pop() else { return };
     let saved = stack.spec.restore().and_then(|restore| restore.revision.as_ref());
     let restored = saved.or(revision.restores.and_then(|number| status.revision(number)));
+    let restored = restored.or(status.latest_accepted().filter(|_latest| revision.is_update));
     revision.private_data =
         restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
     revision.tasks = found.tasks;
@@ -186,6 +188,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
         .and_then(|index| rollback_target(&status.history[..=index]));
 
     let Some(rollout) = &mut status.deployment else { return };
+    status.author = Some(rollout.author.clone());
     rollout.stage = Stage::Configuring;
     rollout.record = Some(record);
     rollout.services = found.services;

@@ -24,6 +24,7 @@
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
 //! | [`undo`] | the data that is kept of earlier revisions |
 //! | [`schedules`] | starts the runs of scheduled services |
+//! | [`new_images`] | the daily check for new images, and automatic updates |
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
 //! | [`drafts`] | the HTTP service through which the dashboard previews and submits, on every master |
@@ -40,8 +41,10 @@ mod execute;
 mod history;
 mod isolation;
 mod keep;
+mod left_images;
 mod left_variables;
 mod live;
+mod new_images;
 mod nodes;
 mod objects;
 mod operation;
@@ -66,6 +69,7 @@ use std::sync::Arc;
 
 use self::controller::StackController;
 pub(crate) use self::drafts::DraftService;
+use self::new_images::NewImages;
 pub(crate) use self::scope::Context;
 use self::shared_networks::SharedNetworks;
 use self::takeover::TakeoverController;
@@ -94,6 +98,8 @@ pub(crate) fn start(context: Context, informers: &Informers, tasks: &Tasks) -> E
         let takeover = TakeoverController::new(context.clone(), stacks.clone(), informers);
         driver::start(tasks, Arc::new(takeover), executor.clone());
     }
+    let new_images = NewImages::new(context.clone(), stacks.clone());
+    driver::start(tasks, Arc::new(new_images), executor.clone());
     let controller = StackController::new(context, stacks, informers, tasks);
     driver::start(tasks, Arc::new(controller), executor.clone());
     executor

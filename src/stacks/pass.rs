@@ -234,6 +234,7 @@ impl Pass<'_> {
                 self.memory.preparation = None;
                 let Prepared { record, mut found } = (*result)?;
                 found.images = history::images_of(&record);
+                super::new_images::plan::note_accepted(status, &record);
                 history::accept(self.stack, status, self.scope.write_record(record).await?, found);
             }
         }

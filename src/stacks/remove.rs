@@ -13,7 +13,7 @@ use super::objects::{DATA, NETWORK, ROUTES, WORKLOADS};
 use super::plan::routes::specificity;
 use super::plan::stopping;
 use super::scope::{Scope, if_found};
-use super::{collect, conditions, execute, history, left_variables};
+use super::{collect, conditions, execute, history, left_images, left_variables};
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::model::stack::one_off::ONE_OFF;
@@ -42,6 +42,7 @@ pub(super) async fn run(
         let live = Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
         let failure = match delete_objects(scope, stack, &live).await {
             Ok(true) => {
+                left_images::leave(scope, &live, &stack.status).await?;
                 left_variables::leave(scope, &live, &stack.status).await?;
                 return release(scope, stack, &mut finalizers).await;
             }

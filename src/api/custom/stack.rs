@@ -25,6 +25,7 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
 /// Removes from a changed spec what was meant for the earlier request alone, and what a patch would keep.
 pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
     drop_for_operation(new, old);
+    drop_for_update(new, old);
 
     // `ctl` writes new private data for each of its requests.
     let data = &old["spec"]["privateData"];
@@ -63,6 +64,19 @@ fn drop_for_operation(new: &mut Value, old: &Value) {
         spec.retain(|field, value| field == "request" || *value != old["spec"][field]);
     } else if spec.contains_key("project") || spec.contains_key("rollback") {
         spec.remove("operation");
+    }
+}
+
+/// A patch that adds an update replaces the earlier request, and the next request replaces the update.
+fn drop_for_update(new: &mut Value, old: &Value) {
+    let Some(spec) = new["spec"].as_object_mut() else { return };
+    let Some(update) = spec.get("update") else { return };
+
+    let is_own = |field: &str| matches!(field, "request" | "update" | "unattended");
+    if *update != old["spec"]["update"] {
+        spec.retain(|field, value| is_own(field) || *value != old["spec"][field]);
+    } else if !spec.keys().all(|field| is_own(field)) {
+        spec.remove("update");
     }
 }
 

@@ -3,6 +3,7 @@
 //! The JSON of a project must stay the same in every release. For example, an empty list in place of an
 //! absent one would restart the pods of a deployed stack, or run its Jobs again.
 
+mod auto_update;
 mod backups;
 mod cluster;
 mod colocation;
@@ -49,6 +50,7 @@ use super::mounted::Files;
 use super::names::{external_name, label_value, object_name, short_hash};
 use super::routes::{Routes, Site};
 use crate::compose::project::model::{Pairs, Project, Service};
+use crate::model::stack::update_window::AutoUpdate;
 use crate::object::Value;
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};
 use crate::object::container_settings::ContainerSettings;
@@ -138,6 +140,9 @@ pub(crate) struct Workload {
     /// Whether to back up its data, by the name of the first PVC for each mount that the file names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backup_choices: BTreeMap<String, bool>,
+    /// When a new image of its tag is deployed automatically.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_update: Option<AutoUpdate>,
 }
 
 /// An object that the stack uses and does not create.

@@ -20,8 +20,13 @@ impl Converter<'_> {
     /// Returns the Deployment that holds the template of the service's runs, if it has a schedule.
     pub(super) fn scheduled(&mut self, metadata: &mut ObjectMeta) -> Option<DeploymentSpec> {
         let extension = &self.service.extension;
+        if let Some(zone) = extension.time_zone.as_ref().filter(|own| !time_zone::is_portable(own))
+        {
+            let text = format!("{zone:?} is no time zone; give a name such as Europe/Berlin");
+            self.refuse(ZONE_KEY, &text);
+        }
         let Some(schedule) = &extension.schedule else {
-            if extension.time_zone.is_some() {
+            if extension.time_zone.is_some() && extension.auto_update.is_none() {
                 self.refuse(ZONE_KEY, "it is the time zone of `schedule`, which is missing");
             }
             return None;
@@ -32,10 +37,6 @@ impl Converter<'_> {
         annotate(metadata, SCHEDULE, schedule);
 
         if let Some(zone) = &extension.time_zone {
-            if !time_zone::is_portable(zone) {
-                let text = format!("{zone:?} is no time zone; give a name such as Europe/Berlin");
-                self.refuse(ZONE_KEY, &text);
-            }
             annotate(metadata, TIME_ZONE, zone);
         }
 

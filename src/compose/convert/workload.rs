@@ -151,8 +151,10 @@ impl Converter<'_> {
         self.output.add_labels(&location, &mut metadata, &labels);
         self.note_private_values(&mut metadata);
 
+        let auto_update = self.auto_update();
         let workload = Workload {
             backup_choices,
+            auto_update,
             service: self.name.to_owned(),
             runs_to_completion,
             has_restart_policy: restart.is_some(),

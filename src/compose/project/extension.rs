@@ -17,6 +17,7 @@ const PORT_NUMBER: Shape = Then(&Count, normalize::port_number);
 const ACCESS_ENTRIES: Shape = Short(|text| Ok(json!([text])), &List(&Text));
 pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
     ("allow", ACCESS_ENTRIES),
+    ("auto_update", Text),
     ("backup", FlagsByPath),
     ("hosts", TEXT_OR_LIST),
     ("password", ACCESS_ENTRIES),
@@ -34,6 +35,8 @@ pub(super) const CLUSTER_SETTINGS: Shape = Fields(&[
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Extension {
+    /// The times at which a new image of its tag is deployed automatically.
+    pub auto_update: Option<String>,
     /// Whether to back up the mount at each path of the container, and under `anonymous` all those volumes.
     pub backup: BTreeMap<String, bool>,
     /// The host names under which the service is a site, each with an optional path.
@@ -54,7 +57,7 @@ pub(crate) struct Extension {
     pub rollback_data: bool,
     /// The cron expression that says when the service runs. It then runs at no other time.
     pub schedule: Option<String>,
-    /// The time zone of `schedule`. `None` stands for that of the cluster.
+    /// The time zone of `schedule` and `auto_update`. `None` stands for that of the cluster.
     pub time_zone: Option<String>,
     /// The ports on which a new version must listen. `None` leaves the choice to `deploy`.
     pub wait_for_ports: Option<Vec<u16>>,
@@ -74,7 +77,7 @@ pub(super) fn narrow_base(base: &mut Node, service: &Node) {
     }
 
     if let Some(settings) = base.get_mut(EXTENSION).and_then(Node::map_mut) {
-        settings.retain(|key, _| ["backup", "time_zone"].contains(&key.as_str()));
+        settings.retain(|key, _| ["auto_update", "backup", "time_zone"].contains(&key.as_str()));
     }
     if let Some(labels) = base.get_mut("labels").and_then(Node::map_mut) {
         labels.retain(|key, _| !key.starts_with("traefik."));

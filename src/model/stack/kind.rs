@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::images::Pins;
+use super::new_images::{ImageChecks, Update};
 use super::operation::{Operation, OperationProgress};
 use super::parts::Parts;
 use super::schedule::ScheduleStatus;
@@ -147,6 +148,8 @@ pub(crate) struct StackSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub rollback: Option<Rollback>,
     #[serde(skip_serializing_if = "is_default")]
+    pub update: Option<Update>,
+    #[serde(skip_serializing_if = "is_default")]
     pub operation: Option<Operation>,
 }
 
@@ -257,6 +260,11 @@ pub(crate) struct StackStatus {
     /// Whether to back up the data of a PVC, by the name of the first PVC for each mount that the file names.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_choices: BTreeMap<String, bool>,
+    /// Who has submitted the latest revision that was accepted. Automatic updates act as this user.
+    #[serde(skip_serializing_if = "is_default")]
+    pub author: Option<Submission>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_images: Option<ImageChecks>,
     /// The digest of the history of release 0.4.0 that `history` includes.
     #[serde(skip_serializing_if = "is_default")]
     pub imported_history: String,
@@ -358,6 +366,9 @@ pub(crate) struct Revision {
     /// Whether it is a rollback that named no revision. A second one restores the same revision.
     #[serde(skip_serializing_if = "is_default")]
     pub is_plain_rollback: bool,
+    /// Whether it is the revision before it with new images.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_update: bool,
     /// Whether it has restored data too.
     #[serde(skip_serializing_if = "is_default")]
     pub restores_data: bool,

@@ -8,6 +8,7 @@
 //! | [`requests`] | finds the Stack, and writes a request into it |
 //! | [`data`] | which files a pod may change |
 //! | [`images`] | the exact images of a pod |
+//! | [`new_images`], [`update_window`] | the checks for new images, and when those are applied |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
 //! | [`git_address`], [`git_calls`] | a Git repository, and what the controller asks a node about it |
 //! | [`one_off`] | the pods of `stack run` and of scheduled commands |
@@ -21,6 +22,7 @@ pub(crate) mod git_address;
 pub(crate) mod git_calls;
 pub(crate) mod images;
 pub(crate) mod kind;
+pub(crate) mod new_images;
 pub(crate) mod node_calls;
 pub(crate) mod one_off;
 pub(crate) mod operation;
@@ -30,6 +32,7 @@ pub(crate) mod requests;
 pub(crate) mod schedule;
 pub(crate) mod system_paths;
 pub(crate) mod undo;
+pub(crate) mod update_window;
 
 use crate::stdx::encoding::text::shell_word;
 

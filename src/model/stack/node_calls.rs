@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, Secret};
 use serde::{Deserialize, Serialize};
 
 use super::images::Pin;
+use super::new_images::NewImage;
 use crate::stdx::net::port_holds::PortUser;
 
 /// The node service that takes a [`Question`], and returns an [`Answer`].
@@ -75,6 +76,17 @@ pub(crate) enum ImageAction {
     Get { pin: Option<Pin>, policy: String },
     /// Find the image that the question's pod runs.
     OfPod,
+    /// Ask the name's registry, and pull nothing.
+    Ask(TagQuestion),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum TagQuestion {
+    /// For which digest does the tag stand?
+    Digest,
+    /// Is the image of `digest` the same as `running`, on the node's platform?
+    Compare { running: Pin, digest: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -87,6 +99,11 @@ pub(crate) enum Answer {
     /// The image can be pulled only with the token of a pod, and the service has none on this node.
     NeedsPod,
     Digest(String),
+    NewImage(NewImage),
+    /// The registry wants no request for so many seconds, or has not said for how long if it is 0.
+    RateLimited {
+        seconds: u64,
+    },
     /// The paths that exist, each with whether it is more than an empty directory.
     Paths(BTreeMap<String, bool>),
     PortsInUse(Vec<(PublishedPort, PortUser)>),

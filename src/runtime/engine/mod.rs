@@ -259,6 +259,10 @@ pub struct EngineFeatures {
     pub(crate) limitations: Vec<Limitation>,
     /// Whether the engine pulls images through an HTTP proxy.
     pub(crate) has_proxy: bool,
+    /// The names and address ranges of the registries that need no valid certificate, and no TLS.
+    pub(crate) insecure_registries: Vec<String>,
+    /// The URLs that the engine tries before Docker Hub.
+    pub(crate) hub_mirrors: Vec<String>,
     /// Whether the engine confines its containers with SELinux.
     pub(crate) uses_selinux: bool,
     /// Where the engine looks for CDI specs; empty if it does not support CDI.

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::pinned::remember_name;
 use super::reference::Reference;
-use super::{ImageRequest, embedded, pull, shared, with_tag};
+use super::{ImageRequest, embedded, newest, pull, shared, with_tag};
 use crate::model::stack::images::{PINNED_IMAGES, Pin};
 use crate::model::stack::node_calls::{Answer, ImageAction, ImageQuestion};
 use crate::model::stack::pods::container;
@@ -44,6 +44,9 @@ pub(in crate::runtime) async fn answer(host: &Host, question: &ImageQuestion) ->
     let name = embedded::sample_name_in_docker(&name).unwrap_or(&name);
 
     let ensured = match (&question.action, pushed) {
+        (ImageAction::Ask(about), _) => {
+            return Box::pin(newest::answer(&request, name, about)).await;
+        }
         (ImageAction::Get { pin: Some(pin), .. }, _)
             if !pin.pushed.is_empty()
                 && shared::with_id(host, &question.namespace, name, &pin.pushed).is_none() =>

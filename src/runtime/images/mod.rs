@@ -9,6 +9,7 @@
 //! | `registry_tls`, `providers` | the certificates of registries; credential providers |
 //! | `shared` | images that are pushed to the cluster, or come from other nodes |
 //! | `pinned`, `ahead` | the exact image that a pod names, and finding it before the pod exists |
+//! | `newest` | whether a tag has a new image |
 //! | `records` | which images this node pulled, and which pods may use them |
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |
@@ -27,6 +28,7 @@ mod extract;
 pub(crate) mod gc;
 mod import;
 mod manager;
+mod newest;
 pub(crate) mod options;
 mod pinned;
 pub(crate) mod populate;

@@ -22,10 +22,10 @@ use crate::runtime::volumes::system::run_on_blocking_thread;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An image name on a mirror or on the original registry, with the credentials to try.
-struct PullSource {
-    name: String,
+pub(super) struct PullSource {
+    pub name: String,
     /// The registry credentials to try, in order; `None` pulls anonymously.
-    logins: Vec<Option<Login>>,
+    pub logins: Vec<Option<Login>>,
     /// Whether the registries file has `insecure_skip_verify` for it.
     skips_verification: bool,
 }
@@ -169,7 +169,7 @@ pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
     Ok(pull_from_sources(host, name, &sources).await?.image)
 }
 
-async fn pull_sources(
+pub(super) async fn pull_sources(
     host: &Host,
     name: &str,
     pod_logins: &[Login],

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 
 use crate::stdx::ids;
 
-const DOCKER_DIRECTORY: &str = "/etc/docker/certs.d";
+pub(super) const DOCKER_DIRECTORY: &str = "/etc/docker/certs.d";
 
 /// Pulls run at the same time.
 static CHANGING_LINKS: Mutex<()> = Mutex::new(());

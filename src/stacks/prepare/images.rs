@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use futures::{FutureExt, StreamExt, stream};
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 
 use super::Preparation;
 use super::admission::Admitted;
@@ -17,14 +17,15 @@ use crate::model::stack::node_calls::{Answer, ImageAction, ImageQuestion, Questi
 use crate::model::stack::pods;
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Refusals, Result};
-use crate::stacks::nodes;
+use crate::stacks::scope::Scope;
+use crate::stacks::{left_images, nodes};
 
 /// The most nodes that are asked about one image or pod.
 pub(super) const NODES_MAX: usize = 10;
 const CONCURRENT_PULLS: usize = 4;
 
 /// A name, and the first service that uses it.
-pub(super) struct Wanted<'a> {
+pub(in crate::stacks) struct Wanted<'a> {
     pub service: &'a str,
     pub pod: &'a Pod,
     /// The service's pods that run now.
@@ -43,7 +44,8 @@ impl Preparation<'_> {
         pods: &BTreeMap<String, Admitted>,
         latest: Option<&Record>,
     ) -> Result<()> {
-        let earlier = |name: &str| latest.and_then(|latest| latest.images.get(name));
+        let left = left_images::read(&self.live);
+        let earlier = |name: &str| latest.map_or(&left, |latest| &latest.images).get(name);
         let mut images = BTreeMap::new();
         let mut requests = BTreeMap::new();
 
@@ -82,6 +84,11 @@ impl Preparation<'_> {
         {
             images.extend(refusals.note(found)?.flatten().map(|image| (name.to_owned(), image)));
         }
+        for (name, (wanted, _)) in &requests {
+            if let Some((old, new)) = earlier(name).zip(images.get(*name)) {
+                refusals.note(self.check_unattended(wanted, &old.pin, &new.pin).await)?;
+            }
+        }
         record.images.extend(images);
         refusals.finish()
     }
@@ -117,18 +124,8 @@ impl Preparation<'_> {
         Ok(entries.collect())
     }
 
-    /// Returns the nodes to ask: those that run the service, then those that could.
     pub(super) fn nodes_for(&self, wanted: &Wanted<'_>) -> Vec<String> {
-        let mut ready = Vec::from_iter(self.nodes.iter().filter(|node| nodes::is_ready(node)));
-        if ready.iter().any(|node| node_affinity_matches(wanted.pod, node)) {
-            ready.retain(|node| node_affinity_matches(wanted.pod, node));
-        }
-
-        ready.sort_by_cached_key(|node| {
-            let runs_it = wanted.running.iter().any(|pod| pods::node(pod) == node.name());
-            (!runs_it, nodes::refusal(node, wanted.pod).is_some(), node.name())
-        });
-        ready.into_iter().take(NODES_MAX).map(|node| node.name().to_owned()).collect()
+        wanted.nodes(&self.nodes)
     }
 
     pub(super) async fn ask_for_image(
@@ -138,20 +135,7 @@ impl Preparation<'_> {
         action: ImageAction,
     ) -> Result<BTreeMap<String, Answer>> {
         let scope = self.scope();
-        let mut pull_secrets = Vec::new();
-        for reference in
-            wanted.pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten())
-        {
-            pull_secrets.extend(scope.get::<Secret>(&scope.namespace, &reference.name).await?);
-        }
-
-        let question = Question::Image(ImageQuestion {
-            namespace: scope.namespace.clone(),
-            name: wanted.name.to_owned(),
-            action,
-            pull_secrets,
-            pod: wanted.running.first().map(|pod| pod.name().to_owned()),
-        });
+        let question = Question::Image(wanted.question(scope, action).await?);
         nodes::insist(&scope.context.nodes, nodes, &question)
             .await
             .map_err(|error| wanted.lacks_image(&error.to_string()))
@@ -228,6 +212,41 @@ impl Preparation<'_> {
 }
 
 impl Wanted<'_> {
+    /// Returns the nodes to ask: those that run the service, then those that could.
+    pub(in crate::stacks) fn nodes(&self, all: &[Node]) -> Vec<String> {
+        let mut ready = Vec::from_iter(all.iter().filter(|node| nodes::is_ready(node)));
+        if ready.iter().any(|node| node_affinity_matches(self.pod, node)) {
+            ready.retain(|node| node_affinity_matches(self.pod, node));
+        }
+
+        ready.sort_by_cached_key(|node| {
+            let runs_it = self.running.iter().any(|pod| pods::node(pod) == node.name());
+            (!runs_it, nodes::refusal(node, self.pod).is_some(), node.name())
+        });
+        ready.into_iter().take(NODES_MAX).map(|node| node.name().to_owned()).collect()
+    }
+
+    pub(in crate::stacks) async fn question(
+        &self,
+        scope: &Scope,
+        action: ImageAction,
+    ) -> Result<ImageQuestion> {
+        let mut pull_secrets = Vec::new();
+        for reference in
+            self.pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten())
+        {
+            pull_secrets.extend(scope.get::<Secret>(&scope.namespace, &reference.name).await?);
+        }
+
+        Ok(ImageQuestion {
+            namespace: scope.namespace.clone(),
+            name: self.name.to_owned(),
+            action,
+            pull_secrets,
+            pod: self.running.first().map(|pod| pod.name().to_owned()),
+        })
+    }
+
     pub(super) fn lacks_image(&self, reason: &str) -> Error {
         Error::Refused(format!("{}: cannot get the image {}: {reason}", self.service, self.name))
     }
@@ -241,7 +260,7 @@ impl Wanted<'_> {
     }
 }
 
-fn id(pin: &Pin) -> Option<&String> {
+pub(super) fn id(pin: &Pin) -> Option<&String> {
     pin.identities().next()
 }
 

@@ -17,6 +17,7 @@
 //! | [`ports`] | refuses a published port that is in use on a node |
 //! | [`taken_ports`] | the ports that Services and other stacks have |
 //! | [`images`] | finds the image for which each name stands |
+//! | [`new_images`] | gives the latest revision the new images of its tags |
 //! | [`forms`] | keeps unchanged services running, and decides how the others are updated |
 //! | [`updates`] | the trial of a new version, and whether the old one stops first |
 //! | [`room`] | makes sure that a new pod can run before an old one stops |
@@ -25,8 +26,9 @@ mod admission;
 mod copy;
 mod directories;
 mod forms;
-mod images;
+pub(super) mod images;
 mod kept_tasks;
+mod new_images;
 mod ports;
 mod project_directories;
 mod restore;
@@ -84,8 +86,9 @@ pub(super) async fn run(
     let latest = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
     let latest = scope.read_record_if_whole(latest).await?;
 
-    let Prepared { mut record, mut found } = match stack.spec.rollback {
-        Some(_) => preparation.restore(latest.as_ref()).await?,
+    let Prepared { mut record, mut found } = match &stack.spec.update {
+        Some(update) => Box::pin(preparation.update(update)).await?,
+        None if preparation.is_rollback() => preparation.restore(latest.as_ref()).await?,
         None => preparation.render(latest.as_ref()).await?,
     };
     let mut names = Vec::from_iter(record.services.keys().cloned());
@@ -107,7 +110,7 @@ pub(super) async fn run(
         pods.insert(name.clone(), admitted);
     }
     preparation.check_ports(&record, &pods, rollout.prune).await?;
-    if stack.spec.rollback.is_none() && !stack.spec.variables_only {
+    if stack.spec.project.is_some() && !stack.spec.variables_only {
         // So far, the record has only the images of the services that the deployment leaves alone.
         let kept = std::mem::take(&mut record.images);
         preparation.resolve_images(&mut record, &pods, latest.as_ref()).await?;

@@ -35,6 +35,7 @@ impl Preparation<'_> {
         let Adapted { manifest, progress, .. } = adapted;
         let spec = &self.stack.spec;
         let is_stopped = self.live.get(manifest).and_then(stop_mark).is_some();
+        let starts_nothing = spec.variables_only || spec.update.is_some();
         let is_rollback = self.is_rollback() && !spec.restores_data();
 
         let gets_new_pods = progress.is_changed || spec.force_recreate && progress.runs_again;
@@ -42,7 +43,7 @@ impl Preparation<'_> {
             *progress = left_alone("is up to date");
         } else {
             progress.stays_stopped =
-                spec.no_start || (is_stopped && (spec.variables_only || is_rollback));
+                spec.no_start || (is_stopped && (starts_nothing || is_rollback));
         }
     }
 

@@ -20,6 +20,7 @@ use crate::cli::ctl::stack::project::ProjectFlags;
 use crate::cli::ctl::stack::restore::Restore;
 use crate::cli::ctl::stack::rollback::RollBack;
 use crate::cli::ctl::stack::run::Run;
+use crate::cli::ctl::stack::update::Update;
 use crate::cli::ctl::stack::variables::Env;
 use crate::cli::ctl::stack::{listing, remove};
 use crate::stdx::encoding::duration;
@@ -96,6 +97,8 @@ enum OnStack {
     Cp(Cp),
     /// List or change the variables of a stack; a change is deployed
     Env(Named<Env>),
+    /// Deploy the new images of a stack's tags; a database gets a new major version only if it is named
+    Update(ForServices<Update>),
     /// List a stack's revisions: who submitted each, what it changed, and how it ended
     History(Named<NoFlags>),
     /// Restore an earlier revision of a stack, with its images, configs and secrets
@@ -194,6 +197,7 @@ impl OnStack {
             Self::Stop(command) => command.words(Operands::Services),
             Self::Start(command) => command.words(Operands::Services),
             Self::Restart(command) => command.words(Operands::Services),
+            Self::Update(command) => command.words(Operands::Services),
             Self::Logs(command) => command.words(Operands::ServicesToRead),
             Self::Cp(command) => Words { all: command.name().to_vec(), operands: Operands::None },
             Self::Env(command) => {
@@ -243,6 +247,7 @@ impl OnStack {
             Self::Stop(command) => command.flags.run(stack, services).await,
             Self::Start(command) => command.flags.run(stack, services).await,
             Self::Restart(command) => command.flags.run(stack, services).await,
+            Self::Update(command) => Box::pin(command.flags.run(stack, services)).await,
             Self::Logs(command) => command.flags.print(stack, services).await,
             Self::Cp(command) => Box::pin(command.run(stack)).await,
             Self::Env(command) => command.flags.run(stack).await,

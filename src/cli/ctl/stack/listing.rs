@@ -36,6 +36,8 @@ struct Summary<'a> {
     all: BTreeSet<&'a str>,
     /// A stack that somebody has applied from `stack config` has none.
     state: Option<&'a str>,
+    /// What the latest check for new images has found.
+    images: Option<&'a str>,
 }
 
 pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
@@ -80,6 +82,8 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     for object in &objects {
         let summary = stacks.entry((object.stack_name(), object.namespace())).or_default();
         summary.state = Some(&object.status.state);
+        let images = object.status.new_images.as_ref().map(|checks| checks.summary.as_str());
+        summary.images = images.filter(|summary| !summary.is_empty());
         summary.all.extend(object.status.expected_services.iter().map(String::as_str));
 
         let schedules = &object.status.schedules;
@@ -88,12 +92,14 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
             .retain(|label| schedules.get(*label).is_none_or(|own| own.failure().is_none()));
     }
 
-    let rows = stacks.into_iter().map(|((name, namespace), Summary { ready, all, state })| {
-        [name, namespace, &format!("{}/{}", ready.len(), all.len()), state.unwrap_or("<none>")]
-            .map(str::to_owned)
-            .into()
-    });
-    print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE"], rows)
+    let rows =
+        stacks.into_iter().map(|((name, namespace), Summary { ready, all, state, images })| {
+            let ready = &format!("{}/{}", ready.len(), all.len());
+            [name, namespace, ready, state.unwrap_or("<none>"), images.unwrap_or("<none>")]
+                .map(str::to_owned)
+                .into()
+        });
+    print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)
 }
 
 #[derive(Args, Debug)]

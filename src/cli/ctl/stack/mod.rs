@@ -10,6 +10,7 @@
 //! | `variables` | the stored variables, and `stack env` |
 //! | `build` | builds images with the local Docker, and removes its old builds |
 //! | `deploy`, `rollback` | `stack deploy` and `stack rollback` |
+//! | `update` | `stack update` |
 //! | `control` | `stack stop`, `start` and `restart` |
 //! | `hooks` | names the stop hooks that have failed |
 //! | `request` | finds, writes and watches the Stack object |
@@ -51,6 +52,7 @@ pub(super) mod restore;
 pub(super) mod rollback;
 pub(super) mod run;
 mod sites;
+pub(super) mod update;
 pub(super) mod variables;
 
 use crate::object::annotations::{SERVICE_LABEL, STACK_LABEL};

@@ -42,7 +42,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::group::Group;
-use self::notify::{Courier, Network};
+use self::notify::{Courier, Network, Notices};
 pub(crate) use self::notify::{receiver_states, test_receivers};
 pub(crate) use self::options::RuleOptions;
 pub(crate) use self::silence_review::review_silence;
@@ -127,6 +127,7 @@ struct Shared {
     reports: Arc<Reports>,
     receivers: Informer<Secret>,
     silences: Informer<ConfigMap>,
+    notices: Notices,
     courier: Arc<dyn Courier>,
     stop: CancellationToken,
     /// Trusted rules have their own turns, so that no namespace can delay the cluster's alerts.
@@ -174,6 +175,7 @@ fn start_with_courier(context: RuleContext, courier: Arc<dyn Courier>, tasks: &T
         Informer::start(tasks, client.clone(), alerting::NAMESPACE, RECEIVER_LABEL, "")
     };
 
+    let notices = Notices::new(&context, tasks);
     let stop = tasks.stop_token();
     tasks.spawn_loop("rules", RESTART, move || {
         let shared = Shared {
@@ -181,6 +183,7 @@ fn start_with_courier(context: RuleContext, courier: Arc<dyn Courier>, tasks: &T
             reports: Arc::new(Reports::new(&context.options)),
             receivers: receivers.clone(),
             silences: silences.clone(),
+            notices: notices.clone(),
             courier: courier.clone(),
             stop: stop.clone(),
             trusted: Lane::new(1),

@@ -23,6 +23,13 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         info.runtimes.iter().flatten().map(|(name, _)| name.clone()).collect();
     runtimes.sort();
 
+    let registries = info.registry_config.clone().unwrap_or_default();
+    let named = registries.index_configs.into_iter().flatten();
+    let insecure = named.filter(|(_, index)| index.secure == Some(false)).map(|(name, _)| name);
+    let mut insecure_registries = registries.insecure_registry_cidrs.unwrap_or_default();
+    insecure_registries.extend(insecure);
+    insecure_registries.sort();
+
     EngineFeatures {
         cgroup_driver: driver.filter(|driver| driver != "none").unwrap_or_default(),
         runtimes,
@@ -32,6 +39,8 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         image_directory: image_directory(&info).await,
         limitations: limitations(&info),
         has_proxy: info.https_proxy.iter().chain(&info.http_proxy).any(|url| !url.is_empty()),
+        insecure_registries,
+        hub_mirrors: registries.mirrors.unwrap_or_default(),
         uses_selinux: info.security_options.iter().flatten().any(|it| it == "name=selinux"),
         cdi_directories: info.cdi_spec_dirs.iter().flatten().map(PathBuf::from).collect(),
         has_shim_groups: version_numbers(info.server_version.as_deref()) >= [24, 0, 0],

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::notices::is_notice;
 use super::topic::{AlertId, Change, Firing, FiringAlert, Mention, News, Standing, Topic};
 
 pub(super) const MINUTE: i64 = 60_000;
@@ -114,6 +115,13 @@ impl Announced {
         has_changed
     }
 
+    /// Forgets what no longer fires, without news of its end. Returns whether there was any.
+    pub(super) fn forget_ended(&mut self, firing: &Firing) -> bool {
+        let count = self.descriptions.len();
+        self.descriptions.retain(|id, _| firing.contains_key(id));
+        self.descriptions.len() < count
+    }
+
     /// Returns what is due. Until a new leader `is_settled`, it may not have found all the alerts that still
     /// fire, so it reports no end.
     pub(super) fn news(
@@ -147,10 +155,10 @@ impl Announced {
         // An end need not wait if a message is sent anyway, or if no further end could join it.
         let age = (now - self.sent_at).abs();
         let may_wait = started.is_empty() && unsilenced.is_empty() && !unchanged.is_empty();
-        if !is_settled || (may_wait && age < UPDATE_AFTER) {
+        if !is_settled || is_notice(topic) || (may_wait && age < UPDATE_AFTER) {
             ended.clear();
         }
-        if !is_settled || age < REMIND_AFTER {
+        if !is_settled || is_notice(topic) || age < REMIND_AFTER {
             unchanged.clear();
         }
 

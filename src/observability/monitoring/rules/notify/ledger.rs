@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::announced::{Announced, MINUTE, Saved};
+use super::notices::is_notice;
 use super::topic::{Change, Firing, News, Rank, Source, Topic};
 
 const CLUSTER: Allowance = Allowance { burst: 30, period: 2 * MINUTE };
@@ -89,7 +90,11 @@ impl Ledger {
         for (topic, announced) in &mut self.announced {
             let alerts = firing.get(topic).unwrap_or(&none);
             has_changed |= announced.observe(alerts, now >= self.settled_at);
+            if is_notice(topic) && now >= self.settled_at {
+                has_changed |= announced.forget_ended(alerts);
+            }
         }
+        self.announced.retain(|_, announced| !announced.is_empty());
         has_changed
     }
 

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
+use super::notices::{self, is_notice};
 use super::topic::{
     AlertId, Change, Firing, FiringAlert, Mention, News, Rank, Source, Standing, Topic,
 };
@@ -25,7 +26,7 @@ use crate::stdx::encoding::excerpt;
 const TOPICS_BYTES_MAX: usize = 1700;
 const TITLE_BYTES_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 64;
-const DESCRIPTION_BYTES_MAX: usize = 300;
+pub(super) const DESCRIPTION_BYTES_MAX: usize = 300;
 const CAUSE_BYTES_MAX: usize = 240;
 /// The size limit of a quoted log line. Only the first example has one, so that one topic still fits.
 const LOG_BYTES_MAX: usize = 120;
@@ -74,7 +75,7 @@ impl Message {
 }
 
 /// Cuts text, and removes whatever breaks a line or changes its direction.
-fn one_line(text: &str, bytes_max: usize) -> String {
+pub(super) fn one_line(text: &str, bytes_max: usize) -> String {
     let mut text = text.trim().to_owned();
     if text.len() > bytes_max {
         text = format!("{}...", excerpt::first_bytes(&text, bytes_max - 3));
@@ -124,6 +125,7 @@ pub(super) fn firing_topics(shared: &Shared) -> BTreeMap<Topic, Firing> {
             }
         }
     }
+    notices::add_topics(shared, &mut topics);
     topics
 }
 
@@ -197,6 +199,7 @@ pub(super) async fn compose(
 fn title(news: &[News]) -> String {
     let Topic { source, name } = &news[0].topic;
     let state = match news[0].change {
+        _ if is_notice(&news[0].topic) => "Notice",
         Change::Ended if news[0].total == 0 => "Resolved",
         Change::Ended => "Partly resolved",
         _ => "Firing",
@@ -235,6 +238,10 @@ async fn describe(
     diagnose: &dyn Diagnose,
     deadline: Instant,
 ) -> String {
+    if is_notice(&news.topic) {
+        return notices::describe(news);
+    }
+
     let mut lines = vec![heading(news)];
     let examples = &news.alerts[..news.alerts.len().min(EXAMPLES_MAX)];
     for (position, example) in examples.iter().enumerate() {
@@ -270,7 +277,7 @@ async fn describe(
     lines.join("\n")
 }
 
-fn next_line(command: &str) -> String {
+pub(super) fn next_line(command: &str) -> String {
     // A command that has been cut may do something else.
     let is_whole = !command.is_empty() && one_line(command, COMMAND_BYTES_MAX) == command;
     format!("  Next: {}", if is_whole { command } else { "clusterd ctl status" })

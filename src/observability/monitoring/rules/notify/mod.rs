@@ -7,6 +7,7 @@
 mod announced;
 mod ledger;
 mod message;
+mod notices;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 
 use self::ledger::Ledger;
 pub(super) use self::message::{Message, route_of};
+pub(super) use self::notices::Notices;
 use self::topic::News;
 pub(super) use self::transport::{Courier, Network};
 use super::answer::Answer;
@@ -199,6 +201,7 @@ impl Notifier<'_> {
         let shared = self.shared;
         let options = &shared.context.options;
         let interval = options.rule_evaluation_interval;
+        shared.notices.start_watching();
 
         let mut changes = shared.reports.subscribe();
         let mut silence_changes = shared.silences.changes();
