@@ -502,7 +502,7 @@ groups:
     expr: >-
       max by (node, name) (last_over_time(clusterd_background_job_failing{namespace="",
       name!~"snapshot|snapshot-.*|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*|floating-address-hook|closed-by-upgrade|published-ports"}[10m])) == 1
-      or max by (namespace, name) (last_over_time(clusterd_background_job_failing{name=~"stacks|helm|image-checks"}[10m])) == 1
+      or max by (namespace, name) (last_over_time(clusterd_background_job_failing{name=~"stacks|stack-git|helm|image-checks"}[10m])) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

@@ -10,6 +10,7 @@
 //! | [`build_options`] | turns a service's `build` into the options of `docker build` |
 //! | [`routes`] | decides which host names lead to which services |
 //! | [`convert`] | turns a project into manifests |
+//! | [`access`] | what a project reaches outside its own containers |
 //! | [`isolation`] | the NetworkPolicy of a service |
 //! | [`names`] | the names of a project's objects and images |
 //! | [`assembly`] | turns files and stored variables into a submission |
@@ -17,6 +18,7 @@
 //! | [`restore`] | chooses the revision and the backups of a restore |
 //! | [`record`] | what a stack keeps of one revision |
 
+pub(crate) mod access;
 pub(crate) mod assembly;
 pub(crate) mod build_options;
 pub(crate) mod convert;

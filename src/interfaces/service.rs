@@ -183,6 +183,11 @@ pub(crate) trait HttpService: Send + Sync + 'static {
         SERVICE_BODY_BYTES_MAX
     }
 
+    /// Returns the size limit of an anonymous request's body, if it is not the API server's small default.
+    fn anonymous_body_bytes_max(&self, _path: &str) -> Option<usize> {
+        None
+    }
+
     /// Responds to a path that the API server's table of service routes does not have.
     fn unknown_path(&self, _path: &str) -> Result<Response<NodeBody>> {
         Err(Status::no_such_path())

@@ -72,6 +72,7 @@ pub(super) async fn run(scope: &Scope, stack: &Stack, status: &mut StackStatus) 
     let revisions =
         stack.status.history.iter().flat_map(|revision| [&revision.record, &revision.private_data]);
     let referenced = revisions.chain([&stack.spec.private_data, &rollout.record]).flatten();
+    let referenced = referenced.chain(stack.status.git.iter().flat_map(|git| git.parts()));
     delete_parts(scope, &referenced.collect::<Vec<_>>(), stack.generation()).await?;
     if let Some(current) = stack.status.variables_source() {
         left_variables::forget_all_but(scope, current).await?;

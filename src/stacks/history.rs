@@ -42,6 +42,9 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         &format!("it was overtaken by a later request of {}", author.user),
     );
 
+    if let Some(request) = &stack.spec.git {
+        return super::git::take_request(stack, request, status);
+    }
     if stack.spec == (StackSpec { request: stack.spec.request.clone(), ..StackSpec::default() }) {
         return;
     }
@@ -53,6 +56,7 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
     let is_saved = stack.spec.restore().is_some_and(|restore| restore.revision.is_some());
     status.history.push(Revision {
         number,
+        commit: stack.spec.commit.clone(),
         author: author.user.clone(),
         time: author.time.clone(),
         restores: restores.filter(|_number| !is_saved),
@@ -167,6 +171,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     let restored = restored.or(status.latest_accepted().filter(|_latest| revision.is_update));
     revision.private_data =
         restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
+    revision.commit = restored.map_or(&stack.spec.commit, |restored| &restored.commit).clone();
     revision.tasks = found.tasks;
     revision.long_tasks = found.long_tasks;
     revision.record = Some(record.clone());

@@ -23,6 +23,7 @@
 //! | [`isolation`], [`shared_networks`] | the policies of older stacks, and of networks that stacks share |
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
 //! | [`undo`] | the data that is kept of earlier revisions |
+//! | [`git`] | submits the commits of the branch that a stack follows |
 //! | [`schedules`] | starts the runs of scheduled services |
 //! | [`new_images`] | the daily check for new images, and automatic updates |
 //! | [`tasks`] | remembers the tasks that have finished |
@@ -38,6 +39,7 @@ mod data;
 mod drafts;
 mod error;
 mod execute;
+mod git;
 mod history;
 mod isolation;
 mod keep;
@@ -100,6 +102,8 @@ pub(crate) fn start(context: Context, informers: &Informers, tasks: &Tasks) -> E
     }
     let new_images = NewImages::new(context.clone(), stacks.clone());
     driver::start(tasks, Arc::new(new_images), executor.clone());
+    let followers = git::GitController::new(context.clone(), stacks.clone(), tasks);
+    driver::start(tasks, Arc::new(followers), executor.clone());
     let controller = StackController::new(context, stacks, informers, tasks);
     driver::start(tasks, Arc::new(controller), executor.clone());
     executor

@@ -18,7 +18,7 @@ use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{
-    collect, conditions, execute, history, isolation, operation, pins, remove, schedules,
+    collect, conditions, execute, git, history, isolation, operation, pins, remove, schedules,
     stop_marks, takeover, tasks, undo,
 };
 use crate::client::WriteOptions;
@@ -149,6 +149,7 @@ impl Pass<'_> {
 
         let check_in = undo::reconcile(scope, self.stack, &live, status).await?;
         wake_in = check_in.into_iter().chain(wake_in).min();
+        git::note_outcome(&self.stack.spec, status);
         history::tidy(status);
         // A preparation may turn out to change nothing, and must not release any image meanwhile.
         if stage(status) != Stage::Preparing

@@ -185,7 +185,10 @@ impl Scope {
         }
     }
 
-    pub(super) async fn write_record(&self, record: Record) -> Result<Parts> {
+    pub(super) async fn write_record(
+        &self,
+        record: impl serde::Serialize + Send + 'static,
+    ) -> Result<Parts> {
         let stack = self.object_name.clone();
         // No spec will refer to a record, so it is written for no generation.
         let packed = spawn_blocking(move || parts::pack(&stack, 0, &record)).await;
@@ -224,6 +227,10 @@ fn write_options(dry_run: bool, force: bool) -> WriteOptions {
 }
 
 impl Author {
+    pub(super) fn client(&self) -> &dyn Client {
+        &*self.client
+    }
+
     fn target(&self, object: &Value) -> Result<Target> {
         let unknown = || Error::Refused(format!("a stack cannot have {}", display_name(object)));
         let kind = Kind::of(object).ok_or_else(unknown)?;

@@ -76,7 +76,9 @@ impl<'a> ServiceRoute<'a> {
         let tenant = Tenant::caller(&user.name, &user.groups);
         let (permit, body) = if is_anonymous {
             // Clients can share an address, so one that sends its body slowly must not hold a permit.
-            let body = with_timeout(body::read(body, ANONYMOUS_BODY_BYTES_MAX)).await?;
+            let bytes_max = self.mounted.service.anonymous_body_bytes_max(self.path);
+            let bytes_max = bytes_max.unwrap_or(ANONYMOUS_BODY_BYTES_MAX);
+            let body = with_timeout(body::read(body, bytes_max)).await?;
             (self.mounted.take_anonymous_permit(peer.address, is_long_running)?, body)
         } else {
             let bytes_max = self.mounted.service.body_bytes_max(self.path);

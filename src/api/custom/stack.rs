@@ -6,6 +6,7 @@ use crate::api::bootstrap::apiserver_user;
 use crate::api::kind::Write;
 use crate::api::metadata::ORPHAN;
 use crate::object::stack::{FINALIZER, REMOVING, SUBMITTED, Submission};
+use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
 /// Notes that the request's user is the author of this generation.
@@ -24,6 +25,7 @@ pub(super) fn record_submission(write: &Write<'_>, stack: &mut Value, generation
 
 /// Removes from a changed spec what was meant for the earlier request alone, and what a patch would keep.
 pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
+    drop_for_git(new, old);
     drop_for_operation(new, old);
     drop_for_update(new, old);
 
@@ -53,6 +55,76 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
             meta::remove(new, &["spec", "prune"]);
         }
     }
+}
+
+/// A patch that adds `git` replaces the earlier request, and so does one that adds a request to `git`.
+fn drop_for_git(new: &mut Value, old: &Value) {
+    let old = &old["spec"];
+    let Some(spec) = new["spec"].as_object_mut() else { return };
+
+    // A project that is edited by hand is no longer that of its commit.
+    let is_same = |field: &str| spec.get(field).unwrap_or(&Value::Null) == &old[field];
+    let has_same_git = is_same("git");
+    if is_same("privateData") && !(is_same("project") && is_same("sites")) {
+        spec.remove("commit");
+    }
+    if !spec.contains_key("git") {
+        return;
+    }
+
+    if !has_same_git {
+        spec.retain(|field, value| field == "request" || *value != old[field]);
+    } else if spec.keys().any(|field| field != "request" && field != "git") {
+        spec.remove("git");
+    }
+
+    // These have been taken, and their Secrets may be gone.
+    if let Some(git) = spec.get_mut("git").and_then(Value::as_object_mut) {
+        for field in ["credentials", "variables"] {
+            if git.get(field) == old["git"].get(field) {
+                git.remove(field);
+            }
+        }
+    }
+}
+
+/// Refuses a new spec that does not suit what the stack follows. A refusal by the controller would come only
+/// after the spec has overtaken the request in progress.
+pub(super) fn check_against_git(new: &Value, old: Option<&Value>) -> Option<FieldError> {
+    let old = old.unwrap_or(&Value::Null);
+    let spec = &new["spec"];
+    if *spec == old["spec"] {
+        return None;
+    }
+
+    let request = &spec["git"];
+    let followed = &old["status"]["git"];
+    let is_local = spec["project"].is_object() && spec["commit"].is_null();
+    let has_others =
+        ["project", "rollback", "operation", "update"].iter().any(|key| !spec[key].is_null());
+    let ends = request["unfollow"] == true;
+
+    let problem = match request.as_object() {
+        None if is_local && followed.is_object() => {
+            let text = "the stack follows a Git branch, so push the change there, or first end that \
+                        with `clusterd ctl stack git NAME --unfollow`";
+            return Some(FieldError::forbidden("spec.project", text));
+        }
+        None => return None,
+        Some(_) if has_others => "it cannot go with another request",
+        Some(fields) if ends && fields.len() > 1 => "`unfollow` cannot go with another field",
+        Some(_) if request["follow"].is_null() && followed.is_null() => {
+            "the stack follows no Git branch; name one with `clusterd ctl stack deploy NAME --git URL`"
+        }
+        Some(_) if request["follow"].is_null() && !request["credentials"].is_null() => {
+            "`credentials` need `follow`"
+        }
+        Some(_) if !request["approve"].is_null() && request["approve"] != followed["waiting"] => {
+            "that is not what waits for approval now; see `clusterd ctl stack git NAME`"
+        }
+        Some(_) => return None,
+    };
+    Some(FieldError::forbidden("spec.git", problem))
 }
 
 /// A patch that adds an operation replaces the earlier request, and so does one that adds anything to it.

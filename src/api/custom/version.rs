@@ -181,6 +181,7 @@ impl Version {
                 _ => schema.validate(new, old),
             };
             self.validate_scale(new, old, &mut errors);
+            errors.extend(self.is_stack.then(|| stack::check_against_git(new, old)).flatten());
         }
         errors
     }

@@ -115,16 +115,7 @@ pub(crate) fn reload(source: &Source, changes: Edits) -> Result<(Project, Source
     let mut edits = source.edits.clone();
     edits.extend(changes);
 
-    // The stack also keeps the variables that its project does not use now.
-    let mut stored = source.kept.clone();
-    stored.formulas.clone_from(&source.variables.formulas);
-    let all = source.variables.project.clone().into_iter();
-    stored.project.extend(all.filter(|(name, _)| !source.used.contains(name)));
-    for (path, variables) in &source.variables.files {
-        stored.files.entry(path.clone()).or_insert_with(|| variables.clone());
-    }
-
-    load_with_edits(&source.options, source, &stored, edits)
+    load_with_edits(&source.options, source, &source.not_from_files(), edits)
 }
 
 /// Computes the stored values again that were made from a variable in `changes`, such as a URL with a

@@ -148,6 +148,20 @@ fn is_yaml(path: &Path) -> bool {
 }
 
 impl Source {
+    /// Returns the variables that the project's files have not set.
+    pub(crate) fn not_from_files(&self) -> Variables {
+        let mut stored = self.kept.clone();
+        stored.formulas.clone_from(&self.variables.formulas);
+
+        // The stack also keeps the variables that its project does not use now.
+        let all = self.variables.project.clone().into_iter();
+        stored.project.extend(all.filter(|(name, _)| !self.used.contains(name)));
+        for (path, variables) in &self.variables.files {
+            stored.files.entry(path.clone()).or_insert_with(|| variables.clone());
+        }
+        stored
+    }
+
     /// Returns the source of a project whose text is still to be pasted. It has an empty `.env`, so that
     /// `env_file: .env` gives a service all variables that the user sets.
     pub(crate) fn pasted(stack: &str, variables: Variables) -> Self {

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::git::{Commit, GitRequest, GitStatus};
 use super::images::Pins;
 use super::new_images::{ImageChecks, Update};
 use super::operation::{Operation, OperationProgress};
@@ -92,6 +93,11 @@ pub(crate) struct StackSpec {
     /// The values of `--host` that are in force.
     #[serde(skip_serializing_if = "is_default")]
     pub sites: Vec<String>,
+    /// The commit from which the project was loaded.
+    #[serde(skip_serializing_if = "is_default")]
+    pub commit: Option<Commit>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub git: Option<GitRequest>,
     /// The images that were built, by service.
     #[serde(skip_serializing_if = "is_default")]
     pub builds: BTreeMap<String, String>,
@@ -228,6 +234,9 @@ pub(crate) struct StackStatus {
     /// The latest stop, start or restart, unless a deployment has followed it.
     #[serde(skip_serializing_if = "is_default")]
     pub operation: Option<OperationProgress>,
+    /// The branch that the stack follows.
+    #[serde(skip_serializing_if = "is_default")]
+    pub git: Option<Box<GitStatus>>,
     /// The labels of the services that have been told to stop, or are scaled to zero.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<String>,
@@ -360,6 +369,8 @@ pub(crate) struct Revision {
     /// The user who submitted it. It is empty for a revision that the controller has taken over.
     pub author: String,
     pub time: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub commit: Option<Commit>,
     /// The revision that this one restores, if it is a rollback.
     #[serde(skip_serializing_if = "is_default")]
     pub restores: Option<u32>,

@@ -7,6 +7,7 @@
 //! | [`parts`] | private data of any size, in Secrets |
 //! | [`requests`] | finds the Stack, and writes a request into it |
 //! | [`data`] | which files a pod may change |
+//! | [`git`] | the branch that a stack follows |
 //! | [`images`] | the exact images of a pod |
 //! | [`new_images`], [`update_window`] | the checks for new images, and when those are applied |
 //! | [`node_calls`] | what the controller asks a node before a deployment |
@@ -18,6 +19,7 @@
 
 pub(crate) mod claims;
 pub(crate) mod data;
+pub(crate) mod git;
 pub(crate) mod git_address;
 pub(crate) mod git_calls;
 pub(crate) mod images;

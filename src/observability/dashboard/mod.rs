@@ -8,6 +8,7 @@
 mod assets;
 mod editor;
 mod sessions;
+mod webhook;
 
 use std::sync::Arc;
 
@@ -115,7 +116,14 @@ impl HttpService for Dashboard {
         }
     }
 
+    fn anonymous_body_bytes_max(&self, path: &str) -> Option<usize> {
+        path.starts_with(webhook::PREFIX).then_some(webhook::BODY_BYTES_MAX)
+    }
+
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
+        if request.path.starts_with(webhook::PREFIX) {
+            return Ok(uncached_response(&webhook::answer(&*self.grants.client, &request).await?));
+        }
         if request.path.starts_with(editor::PREFIX) {
             check_same_origin(&request.headers)?;
             return Ok(uncached_response(&self.editor.answer(request).await?));

@@ -156,7 +156,7 @@ impl Preparation<'_> {
         new: &Pin,
     ) -> Result<()> {
         let spec = &self.stack.spec;
-        let is_unattended = spec.unattended && spec.project.is_some();
+        let is_unattended = (spec.unattended || spec.commit.is_some()) && spec.project.is_some();
         if !is_unattended
             || old.is_same_image(new)
             || old.digest.is_empty()

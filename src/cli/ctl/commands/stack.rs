@@ -12,6 +12,7 @@ use crate::cli::ctl::stack::cp::Cp;
 use crate::cli::ctl::stack::deploy::Deploy;
 use crate::cli::ctl::stack::exec::Exec;
 use crate::cli::ctl::stack::export::Export;
+use crate::cli::ctl::stack::git::{Approve, Git};
 use crate::cli::ctl::stack::listing::Ps;
 use crate::cli::ctl::stack::logs::LogOptions;
 use crate::cli::ctl::stack::name::{self, Operands};
@@ -57,7 +58,7 @@ struct ForServices<T: Args> {
 enum Action {
     /// Create or update a stack from Compose files, and wait until it runs
     #[command(visible_alias = "up")]
-    Deploy(ForServices<Deploy>),
+    Deploy(Box<ForServices<Deploy>>),
     /// Print the manifests of a stack; with its name, no cluster is contacted
     Config(Named<Config>),
     /// Run a command once, in a new container with the settings of a service
@@ -103,6 +104,10 @@ enum OnStack {
     History(Named<NoFlags>),
     /// Restore an earlier revision of a stack, with its images, configs and secrets
     Rollback(Named<RollBack>),
+    /// Show the Git branch that a stack follows, print its webhook, or stop following it
+    Git(Named<Git>),
+    /// Approve the commit that waits because it adds access to the host
+    Approve(Named<Approve>),
     /// Bring back a stack's revision and all its data from the backups, in a way that can be undone
     Restore(Named<Restore>),
     /// Write a folder in which `docker compose up` runs the stack with its data; run it as root on its node
@@ -158,7 +163,7 @@ impl<T: Args> ForServices<T> {
 impl Stack {
     pub(crate) async fn run(self, global: &GlobalFlags) -> Result<i32> {
         match self.action {
-            Action::Deploy(command) => Box::pin(deploy(command, global)).await?,
+            Action::Deploy(command) => Box::pin(deploy(*command, global)).await?,
             Action::Config(command) => print_config(command, global).await?,
             Action::Run(command) => return Box::pin(command.run(global)).await,
             Action::Exec(command) => return Box::pin(command.run(global)).await,
@@ -170,7 +175,11 @@ impl Stack {
 }
 
 async fn deploy(command: ForServices<Deploy>, global: &GlobalFlags) -> Result<()> {
-    let Words { all, operands } = command.words(Operands::Project);
+    // The folder's files do not matter to a stack that follows Git.
+    let follows_git = command.flags.follows_git();
+    ensure!(!follows_git || command.name.is_some(), "--git needs the name of the stack");
+    let Words { all, operands } =
+        command.words(if follows_git { Operands::None } else { Operands::Project });
     let mut deploy = command.flags;
     let chosen = name::choose_for_project(global, &all, operands, &deploy.project).await?;
 
@@ -219,6 +228,8 @@ impl OnStack {
                 command.words()
             }
             Self::Rollback(command) => command.words(),
+            Self::Git(command) => command.words(),
+            Self::Approve(command) => command.words(),
             Self::Restore(command) => command.words(),
             Self::Rm(command) => {
                 ensure!(
@@ -253,6 +264,8 @@ impl OnStack {
             Self::Env(command) => command.flags.run(stack).await,
             Self::History(_) => listing::print_history(stack).await,
             Self::Rollback(command) => command.flags.run(stack).await,
+            Self::Git(command) => Box::pin(command.flags.run(stack)).await,
+            Self::Approve(command) => Box::pin(command.flags.run(stack)).await,
             Self::Restore(command) => Box::pin(command.flags.run(stack)).await,
             Self::Export(command) => Box::pin(command.flags.run(stack)).await,
             Self::Rm(Named { flags, .. }) => {

@@ -9,6 +9,7 @@ use clap::Args;
 use super::coverage::Coverage;
 use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
+use super::git::{self, GitFlags};
 use super::import::project::Leftovers;
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of};
 use super::project::{ProjectFlags, report_refused_routes};
@@ -40,6 +41,8 @@ pub(crate) struct Deploy {
     pub services: Vec<String>,
     #[command(flatten)]
     options: DeployOptions,
+    #[command(flatten)]
+    git: GitFlags,
     #[command(flatten)]
     waiting: Waiting,
 }
@@ -123,6 +126,7 @@ pub(super) async fn prepare_for_run(
         project,
         services: vec![service.to_owned()],
         options,
+        git: GitFlags::default(),
         waiting: Waiting::default(),
     };
     let deployed = deploy.deploy(global).await?;
@@ -147,7 +151,29 @@ struct Builds {
 
 impl Deploy {
     pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<()> {
-        self.deploy(global).await.map(drop)
+        match self.follows_git() {
+            true => Box::pin(self.follow_branch(global)).await,
+            false => self.deploy(global).await.map(drop),
+        }
+    }
+
+    pub(crate) fn follows_git(&self) -> bool {
+        self.git.git.is_some()
+    }
+
+    async fn follow_branch(&self, global: &GlobalFlags) -> Result<()> {
+        ensure!(self.services.is_empty(), "--git deploys all services; choose some with --profile");
+        let name = &self.project.name;
+        let namespace = &namespace_of(global, name);
+        let session = &Session::open(global)?;
+        let stack = &Stack { session, name, namespace };
+
+        let mut change = self.git.change(stack, &self.project).await?;
+        change.new_volumes = self.options.new_volumes;
+        if change.follow.as_ref().is_some_and(|source| source.proxy_routes) {
+            definitions::install(global, session).await?;
+        }
+        self.git.run(stack, change, &self.waiting).await
     }
 
     async fn deploy(&self, global: &GlobalFlags) -> Result<StackObject> {
@@ -159,6 +185,7 @@ impl Deploy {
         let warnings = &mut Warnings::default();
 
         let mut basis = stack.find().await?;
+        git::check_not_followed(stack, basis.as_ref())?;
         let (project, mut submission) = self.load(stack, basis.as_ref(), disk, warnings).await?;
         // Convert before building, so that an unsupported key is reported at once.
         let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
@@ -354,7 +381,7 @@ impl DeployOptions {
 }
 
 /// Lists the stack's data after a deployment that has changed something.
-async fn print_data(stack: &Stack<'_>, deployed: &StackObject) -> Result<()> {
+pub(super) async fn print_data(stack: &Stack<'_>, deployed: &StackObject) -> Result<()> {
     if deployed.status.deployment.as_ref().is_some_and(|rollout| rollout.is_repeat) {
         return Ok(());
     }
@@ -374,7 +401,7 @@ async fn print_data(stack: &Stack<'_>, deployed: &StackObject) -> Result<()> {
 
 /// Returns the objects that tell which sites the stack has. The latest revision knows them even if somebody
 /// has deleted or edited a route.
-async fn routes_and_services(
+pub(super) async fn routes_and_services(
     stack: &Stack<'_>,
     object: Option<&StackObject>,
 ) -> Result<Vec<Value>> {

@@ -48,6 +48,11 @@ impl Default for Waiting {
 }
 
 impl Waiting {
+    pub(super) fn limit(&self) -> Duration {
+        let timeout = self.wait_timeout.map_or(self.timeout, Duration::from_secs);
+        if timeout.is_zero() { Duration::MAX } else { timeout }
+    }
+
     pub(super) fn is_detached(&self) -> bool {
         self.detach && !self.wait
     }
@@ -89,8 +94,7 @@ pub(super) async fn run(
         shown: Rollout::default(),
         logs: BTreeMap::new(),
     };
-    let timeout = waiting.wait_timeout.map_or(waiting.timeout, Duration::from_secs);
-    let limit = if timeout.is_zero() { Duration::MAX } else { timeout };
+    let limit = waiting.limit();
 
     let problem = match tokio::time::timeout(
         limit,

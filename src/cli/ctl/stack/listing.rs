@@ -258,8 +258,10 @@ pub(crate) async fn print_history(stack: &Stack<'_>) -> Result<()> {
 
 fn describe_revision(revision: &Revision) -> String {
     let rollback = revision.restores.map(|number| format!("rollback to {number}"));
+    let commit = revision.commit.as_ref().map(ToString::to_string);
     let mut text =
-        Vec::from_iter(rollback.into_iter().chain(revision.changes.iter().cloned())).join("; ");
+        Vec::from_iter(rollback.into_iter().chain(commit).chain(revision.changes.iter().cloned()))
+            .join("; ");
     if !revision.message.is_empty() {
         text += &format!(" ({})", Vec::from_iter(revision.message.split_whitespace()).join(" "));
     }

@@ -11,6 +11,7 @@
 //! | `build` | builds images with the local Docker, and removes its old builds |
 //! | `deploy`, `rollback` | `stack deploy` and `stack rollback` |
 //! | `update` | `stack update` |
+//! | `git` | `stack deploy --git`, `stack git` and `stack approve` |
 //! | `control` | `stack stop`, `start` and `restart` |
 //! | `hooks` | names the stop hooks that have failed |
 //! | `request` | finds, writes and watches the Stack object |
@@ -37,6 +38,7 @@ pub(super) mod export;
 mod failure;
 mod files;
 mod follow;
+pub(super) mod git;
 mod hooks;
 pub(super) mod import;
 pub(super) mod listing;

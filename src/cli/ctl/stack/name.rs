@@ -138,7 +138,7 @@ impl Origin {
 /// Whether a stack was last deployed from these files.
 pub(super) fn is_of_project(object: &StackObject, flags: &ProjectFlags) -> bool {
     let origin = flags.options().ok().and_then(|options| Origin::of(&options));
-    origin.is_some_and(|origin| origin.is_that_of(object))
+    origin.is_some_and(|origin| origin.is_that_of(object)) && object.status.git.is_none()
 }
 
 /// Notes on a Stack that it has been deployed from these files.

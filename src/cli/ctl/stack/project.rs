@@ -15,11 +15,12 @@ use crate::cli::ctl::session::GlobalFlags;
 use crate::compose::assembly::{self, Settings, Submission};
 use crate::compose::convert::convert;
 use crate::compose::project::model::Project;
-use crate::compose::project::stored::{Source, Variables};
+use crate::compose::project::stored::{Edits, Source, Variables};
 use crate::compose::project::{self, Options};
 use crate::compose::routes::proxy::Refusal;
 use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
-use crate::compose::submission::{DEFAULT_VOLUME_SIZE, Draft};
+use crate::compose::submission::{DEFAULT_VOLUME_SIZE, Draft, start_timeout};
+use crate::model::stack::git::GitSource;
 use crate::model::stack::kind::StackSpec;
 use crate::model::stack::requests::namespace_manifest;
 use crate::object::Value;
@@ -135,6 +136,41 @@ impl ProjectFlags {
             notice!("{name} is left out, because the cluster's ingress takes its place.");
         }
         Ok(submission)
+    }
+
+    /// Puts the flags that are given into what a stack follows, and returns the variables of `--env-file`.
+    /// Those files are on this machine, because passwords do not belong in a repository.
+    pub(super) fn add_to_git(&self, source: &mut GitSource) -> Result<Edits> {
+        if !self.compose_file.is_empty() {
+            source.files =
+                self.compose_file.iter().map(|file| file.display().to_string()).collect();
+        }
+        if !self.profile.is_empty() {
+            source.profiles =
+                self.profile.iter().filter(|name| !name.is_empty()).cloned().collect();
+        }
+        if self.volume_size != DEFAULT_VOLUME_SIZE {
+            source.volume_size = Some(self.volume_size.clone());
+        }
+        if self.start_timeout != start_timeout(&StackSpec::default()) {
+            source.start_timeout_seconds = Some(self.start_timeout.as_secs());
+        }
+        source.storage_class = self.storage_class.clone().or(source.storage_class.take());
+        source.proxy_routes = self.proxy_routes.unwrap_or(source.proxy_routes);
+        source.public_routes |= self.public_routes;
+
+        for host in self.remove_host.iter().chain(self.host.iter().map(|flag| &flag.host)) {
+            source.sites.retain(|site| !site.ends_with(&format!("={host}")));
+        }
+        source.sites.extend(self.host.iter().map(ToString::to_string));
+
+        let mut edits = Edits::new();
+        for path in &self.env_file {
+            let given =
+                project::read_variables(&std::env::current_dir()?, path, &LocalDisk::default())?;
+            edits.extend(given.into_iter().map(|(name, value)| (name, Some(value))));
+        }
+        Ok(edits)
     }
 
     /// Runs `stack config`.

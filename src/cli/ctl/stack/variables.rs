@@ -11,7 +11,7 @@ use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::listing::print_table;
 use super::objects::{Stack, WORKLOADS, decode};
-use super::{SERVICE_LABEL, items, label};
+use super::{SERVICE_LABEL, git, items, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::compose::assembly::{self, Basis, Edit, Edited, Loaded, Submission};
 use crate::compose::names::label_value;
@@ -21,6 +21,7 @@ use crate::compose::project::{self, Options, read_variables};
 use crate::compose::record::Record;
 use crate::compose::submission::PrivateData;
 use crate::model::stack::command;
+use crate::model::stack::git::request::Change;
 use crate::model::stack::kind::Stack as StackObject;
 use crate::model::stack::parts::{Parts, PartsError};
 use crate::model::stack::requests::has_no_pending_request;
@@ -227,6 +228,11 @@ impl Env {
         let object = stack.find_with_history().await?;
         if edits.is_empty() {
             return self.print(&read_data(stack, &object).await?.source);
+        }
+
+        if object.status.git.as_ref().is_some_and(|git| git.takes_variables()) {
+            let request = git::Request { stack, waiting: &self.waiting, approves: false };
+            return request.run(object, Change { variables: edits, ..Change::default() }).await;
         }
 
         let edit = Edit { variables: edits, ..Edit::default() };

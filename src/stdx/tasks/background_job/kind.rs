@@ -42,6 +42,7 @@ impl JobKind {
     pub(crate) const HELM: Self = Self::new("helm", "HelmChartFailed");
     pub(crate) const STACKS: Self = Self::new("stacks", "StackDeploymentFailed");
     pub(crate) const IMAGE_CHECKS: Self = Self::new("image-checks", "ImageCheckFailed");
+    pub(crate) const STACK_GIT: Self = Self::new("stack-git", "CommitNotDeployed");
     pub(crate) const SCHEDULED_RUNS: Self = Self::new("scheduled-runs", "ScheduledRunFailed");
     pub(crate) const ADMISSION_FILES: Self = Self::new("admission-files", "AdmissionFilesFailed");
     pub(crate) const AUDIT_LOG: Self = Self::new("audit-log", "AuditLogFailed");
