@@ -1,4 +1,5 @@
 // Starts Chromium, and runs `clusterd ctl` against the cluster under test.
+import assert from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";
 import { mkdirSync, readFileSync } from "node:fs";
 import { basename, join } from "node:path";
@@ -22,6 +23,15 @@ export function ctlOnHost(line: string): void {
   const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "", CLUSTERD_BIN = "clusterd" } = process.env;
   const command = ["--name", DEV_CLUSTER_NAME, "exec", "host1", CLUSTERD_BIN, "ctl"];
   execFileSync(DEV_CLUSTER, [...command, ...line.split(" ")], { stdio: "pipe" });
+}
+
+/** Runs a script on the cluster's host, and returns all that it prints. */
+export function onHost(script: string): string {
+  const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "" } = process.env;
+  const line = ["--name", DEV_CLUSTER_NAME, "exec", "host1", "sh", "-ec", script];
+  const { status, stdout, stderr } = spawnSync(DEV_CLUSTER, line, { encoding: "utf8" });
+  assert.equal(status, 0, stderr);
+  return stdout + stderr;
 }
 
 /** Runs a command on the link of the cluster's hosts, and returns its output even if it fails. */

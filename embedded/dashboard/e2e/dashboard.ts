@@ -18,6 +18,7 @@ import { OPERATOR_STEPS } from "./operator";
 import { button, openPage, problems } from "./page";
 import { ROLLBACK_STEPS } from "./rollback";
 import { SESSION_STEPS } from "./sessions";
+import { STACK_STEPS } from "./stacks";
 
 /** If the dashboard rendered this as markup, the page would have an element with this ID. */
 const MARKUP = "<img id=injected src=x>";
@@ -203,6 +204,7 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   ...GRANT_STEPS,
   ...DRAIN_STEPS,
   ...ROLLBACK_STEPS,
+  ...STACK_STEPS,
   ...HEALTH_STEPS,
   ...ALERT_STEPS,
   ...CHART_STEPS,

@@ -1,12 +1,12 @@
 // Rolls workloads and stacks back, and removes their images. Each step has a namespace of its own.
 import assert from "node:assert/strict";
-import { execFile, spawnSync } from "node:child_process";
+import { execFile } from "node:child_process";
 import { setTimeout } from "node:timers/promises";
 import type { Page } from "playwright-core";
-import { ctl, screenshot } from "./browser";
+import { ctl, onHost, screenshot } from "./browser";
 import { button, dialogButton, problems, row, seeOnPhone, visit } from "./page";
 
-const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "", CLUSTERD_BIN = "clusterd" } = process.env;
+const { CLUSTERD_BIN = "clusterd" } = process.env;
 const SHELL = "browser-test/shell:v1";
 /** Its registry refuses every connection at once. */
 const APP = "localhost:1/app:latest";
@@ -15,14 +15,6 @@ const WAIT_MS = 120_000;
 
 const dialog = (page: Page) => page.getByRole("dialog");
 const revisionChoice = (page: Page) => dialog(page).getByRole("combobox", { name: "Revision" });
-
-/** Runs a script on the cluster's host, and returns all that it prints. */
-function onHost(script: string): string {
-  const line = ["--name", DEV_CLUSTER_NAME, "exec", "host1", "sh", "-ec", script];
-  const { status, stdout, stderr } = spawnSync(DEV_CLUSTER, line, { encoding: "utf8" });
-  assert.equal(status, 0, stderr);
-  return stdout + stderr;
-}
 
 /** Pushes a build that only the cluster then has under the name, and returns its short ID. */
 function push(namespace: string, build: string): string {

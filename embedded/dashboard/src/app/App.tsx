@@ -16,7 +16,7 @@ import { CreatePage } from "@/objects/editor/CreatePage";
 import { KindsPage } from "@/objects/KindsPage";
 import { ListPage } from "@/objects/ListPage";
 import { ObjectPage } from "@/objects/ObjectPage";
-import { ApplicationPage, useMemberFailure } from "@/pages";
+import { ApplicationPage, EditStackPage, NewStackPage, useMemberFailure } from "@/pages";
 import { Link, clusterHref, setParams, usePath } from "@/router";
 import { Store, useStore } from "@/store";
 import { Empty, Notice, OutOfDate, Page, Spinner, Toasts, toast } from "@/ui";
@@ -200,10 +200,14 @@ function Route({ path }: { path: string }) {
   if (Fixed) return <Fixed />;
   if (path === "/create") return <CreatePage />;
   if (path === "/deploy") return <DeployPage />;
+  if (path === "/new") return <NewStackPage />;
   if (path === "/resources") return <KindsPage />;
   const [root, id = "", ...rest] = path.slice(1).split("/").map(decodeURIComponent);
   if (root === "applications" && rest.length === 2) {
     return <ApplicationPage namespace={id} kind={rest[0] ?? ""} name={rest[1] ?? ""} />;
+  }
+  if (root === "applications" && rest.length === 3 && rest[0] === "stack" && rest[2] === "edit") {
+    return <EditStackPage namespace={id} name={rest[1] ?? ""} />;
   }
   const resource = root === "resources" ? findResource(id) : undefined;
   if (resource && rest.length === 0) return <ListPage resource={resource} />;

@@ -22,6 +22,7 @@ export { OverviewPage } from "./overview/OverviewPage";
 export { QueueNotice } from "./queues/QueueNotice";
 export { QueuesPage } from "./queues/QueuesPage";
 export { useQueues } from "./queues/useQueues";
+export { EditStackPage, NewStackPage } from "./stacks/editor/StackEditorPage";
 export { StacksPage } from "./stacks/StacksPage";
 export { UsageCharts } from "./usage/UsageCharts";
 export { ClaimUsage } from "./usage/ClaimUsage";

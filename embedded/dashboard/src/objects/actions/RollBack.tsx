@@ -1,7 +1,7 @@
 // Asks the server to roll back a workload or its stack, and shows first what will serve.
 import { type ReactNode, useState } from "react";
 import { requestJson } from "@/api/client";
-import { useList } from "@/api/hooks";
+import { useList, useObject } from "@/api/hooks";
 import { DEPLOYMENTS } from "@/api/resources";
 import { type KubeObject, fieldAt } from "@/api/types";
 import { formatTime } from "@/format";
@@ -47,6 +47,10 @@ const m = defineMessages({
     (claims: string) =>
       `此应用栈会写入 ${claims}。回滚不会恢复这些数据，请确认较早的版本能够读取当前版本写入的内容。`,
   ],
+  hasData: [
+    'The cluster has kept the data of that revision. To restore both, cancel this and choose "Roll back with data" in the history of the application.',
+    "集群保留了该修订版本的数据。如需同时恢复两者，请取消此操作，并在应用的历史中选择“连同数据回滚”。",
+  ],
   writes: [
     (claims: string) =>
       `This workload writes to the PVC ${claims}. The rollback does not restore that data, so make sure that the earlier version can read what the current one has written.`,
@@ -83,10 +87,13 @@ function StackEffects({ object, history, target }: EffectsProps) {
   const workloads = useList(DEPLOYMENTS, { namespace: object.metadata.namespace, labelSelector });
   const claims = new Set(workloads.data?.flatMap((one) => writtenClaims(DEPLOYMENTS, one)));
   const later = history.revisions.filter(({ number }) => number > target.number);
+  const stack = useObject(STACKS, history.subject.namespace, history.subject.name).data;
+  const data = stack?.status?.history?.find(({ number }) => number === target.number)?.data;
 
   return (
     <>
       {claims.size > 0 && <Notice tone="warn">{m.stackWrites([...claims].join(", "))}</Notice>}
+      {data && !data.isGone && <Notice tone="info">{m.hasData}</Notice>}
       <p className="muted">{m.whole}</p>
       <p>{m.undoes}</p>
       <ul>

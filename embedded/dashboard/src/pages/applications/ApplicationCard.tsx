@@ -4,8 +4,9 @@ import { defineMessages } from "@/i18n";
 import { Link } from "@/router";
 import { Badge, Facts, Prose } from "@/ui";
 import type { Report } from "../diagnosis/model";
+import { StackBadges, stateBadge } from "../stacks/badges";
 import { ApplicationActions } from "./ApplicationActions";
-import { useMembers, useWorkloads } from "./hooks";
+import { useMembers, useStack, useWorkloads } from "./hooks";
 import { type Application, applicationPath, healthBadge, kindNames, problemsOf } from "./model";
 import { Protection } from "./Protection";
 import { OtherAddresses, SiteSummary, type Traffic } from "./Sites";
@@ -34,7 +35,8 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
   const workloads = useWorkloads(application, scope);
   const claims = useMembers(application, PVCS, scope);
   const change = useLastDeployment(application, workloads);
-  const health = healthBadge(application, report, isStale);
+  const stack = useStack(application, scope);
+  const health = stateBadge(application, stack) ?? healthBadge(application, report, isStale);
   const problems = problemsOf(application, report);
   const [problem] = problems;
 
@@ -56,6 +58,7 @@ export function ApplicationCard({ application, report, isStale, traffic, scope }
           <Prose text={problem.summary} />
         </p>
       )}
+      {stack && <StackBadges stack={stack} />}
       {sites.slice(0, SITES_SHOWN).map((site, index) => (
         <SiteSummary key={index} site={site} traffic={traffic} health={health.text} />
       ))}

@@ -2,17 +2,25 @@
 import { ExternalLink, SearchX } from "lucide-react";
 import { PVCS } from "@/api/resources";
 import { defineMessages } from "@/i18n";
+import { type Stack, findStack, useStacks } from "@/objects/stacks";
 import { Link, navigate, useParam } from "@/router";
-import { Badge, Empty, Page, Tabs } from "@/ui";
+import { Badge, Empty, Page, Spinner, Tabs } from "@/ui";
 import { ObjectChanges } from "../changes/ChangeList";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { PodLogs } from "../logs/PodLogs";
+import { stateBadge } from "../stacks/badges";
+import { GitSettings } from "../stacks/GitSettings";
+import { EditLink } from "../stacks/links";
+import { StackActions } from "../stacks/StackActions";
+import { StackHistory } from "../stacks/StackHistory";
+import { StackNews } from "../stacks/StackNews";
 import { ApplicationActions } from "./ApplicationActions";
 import { ApplicationSummary } from "./ApplicationSummary";
 import { useApplications, useMembers, usePods, useReloadOnChange, useWorkloads } from "./hooks";
 import {
   type Application,
   applicationPath,
+  emptyStack,
   healthBadge,
   kindNames,
   problemsOf,
@@ -29,6 +37,8 @@ const m = defineMessages({
   logs: ["Logs", "日志"],
   variables: ["Variables", "变量"],
   volumes: ["Volumes", "存储卷"],
+  history: ["History", "历史"],
+  git: ["Git", "Git"],
   changes: ["Changes", "变更"],
   missing: ["This application does not exist", "此应用不存在"],
 });
@@ -45,10 +55,12 @@ type State = ReturnType<typeof useApplications>;
 
 function Found({
   application,
+  stack,
   state,
   report,
 }: {
   application: Application;
+  stack: Stack | undefined;
   state: State;
   report: NonNullable<State["data"]>;
 }) {
@@ -59,21 +71,34 @@ function Found({
   const pods = usePods(application);
   const change = useLastDeployment(application, workloads);
   const problems = problemsOf(application, report);
-  const health = healthBadge(application, report, Boolean(state.error));
+  const health =
+    stateBadge(application, stack) ?? healthBadge(application, report, Boolean(state.error));
 
   const site = application.sites.map(webUrl).find(Boolean);
-  useReloadOnChange(workloads, state.reload);
+  useReloadOnChange(workloads, stack, state.reload);
 
   const contents = {
     summary: (
-      <ApplicationSummary
-        {...{ application, report, health, problems, workloads, claims, change }}
-      />
+      <>
+        {stack && <StackNews stack={stack} />}
+        {application.objects.length > 0 && (
+          <ApplicationSummary
+            {...{ application, stack, report, health, problems, workloads, claims, change }}
+          />
+        )}
+      </>
     ),
     logs: <PodLogs pods={pods} owners={workloads.map(({ object }) => object)} />,
-    variables: <Variables namespace={namespace} workloads={workloads} />,
+    variables: (
+      <>
+        {stack && <EditLink stack={stack} part="variables" />}
+        <Variables namespace={namespace} workloads={workloads} />
+      </>
+    ),
     volumes: claims.length > 0 && <Volumes claims={claims} />,
-    changes: <ObjectChanges objects={recorded(application)} />,
+    history: stack && <StackHistory stack={stack} hasData={claims.length > 0} />,
+    git: stack?.status?.git && <GitSettings stack={stack} git={stack.status.git} />,
+    changes: application.objects.length > 0 && <ObjectChanges objects={recorded(application)} />,
   };
   const tabs = (Object.keys(contents) as (keyof typeof contents)[]).filter((one) => contents[one]);
   const tab = tabs.find((one) => one === requested) ?? "summary";
@@ -96,7 +121,9 @@ function Found({
               {m.open}
             </a>
           )}
+          {stack && <EditLink stack={stack} part="all" />}
           <ApplicationActions application={application} workloads={workloads} problems={problems} />
+          {stack && <StackActions stack={stack} />}
         </>
       }
     >
@@ -118,20 +145,27 @@ export function ApplicationPage({
   name,
 }: Record<"namespace" | "kind" | "name", string>) {
   const state = useApplications(namespace);
-  const application = state.data?.applications?.find(
+  const stacks = useStacks(kind === "stack" ? namespace : undefined);
+  const stack = findStack(stacks.data, namespace, name);
+  const listed = state.data?.applications?.find(
     (one) => one.namespace === namespace && one.kind === kind && one.name === name,
   );
+  const application = listed ?? (stack && emptyStack(namespace, name));
   if (state.data && application)
-    return <Found application={application} state={state} report={state.data} />;
+    return <Found application={application} stack={stack} state={state} report={state.data} />;
 
   return (
     <Page title={name}>
       <DiagnosisAsync state={state}>
-        {() => (
-          <Empty title={m.missing} icon={SearchX}>
-            <Link to="/">{m.all}</Link>
-          </Empty>
-        )}
+        {() =>
+          stacks.loading ? (
+            <Spinner />
+          ) : (
+            <Empty title={m.missing} icon={SearchX}>
+              <Link to="/">{m.all}</Link>
+            </Empty>
+          )
+        }
       </DiagnosisAsync>
     </Page>
   );

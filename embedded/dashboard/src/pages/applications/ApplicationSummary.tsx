@@ -3,6 +3,7 @@ import { withQuery } from "@/api/client";
 import type { PersistentVolumeClaim } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { common } from "@/objects/names";
+import type { Stack } from "@/objects/stacks";
 import { Link } from "@/router";
 import type { Verdict } from "@/status";
 import { Card, Facts, ObjectLink, Table, Toolbar } from "@/ui";
@@ -18,6 +19,8 @@ import {
 import { refKey, refOf } from "../shared/pods";
 import { TimeRangePicker } from "../shared/timeRange";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
+import { CommitName } from "../stacks/badges";
+import { ImagesCard } from "../stacks/NewImages";
 import { ChartGrid } from "../usage/UsageCharts";
 import { applicationCharts, routeCharts } from "../usage/charts";
 import { factNames } from "./ApplicationCard";
@@ -33,6 +36,7 @@ const m = defineMessages({
   sites: ["Addresses", "地址"],
   check: ["Check the path", "检查路径"],
   deployment: ["Deployment", "部署"],
+  commit: ["Commit", "提交"],
   workloads: ["Workloads", "工作负载"],
   logs: ["Logs", "日志"],
   terminal: ["Terminal", "终端"],
@@ -45,6 +49,7 @@ const CHART_HEIGHT = 140;
 
 interface Props {
   application: Application;
+  stack: Stack | undefined;
   report: Report;
   health: Verdict;
   problems: Finding[];
@@ -149,8 +154,10 @@ function WorkloadsCard({ workloads, report }: Props) {
 }
 
 export function ApplicationSummary(props: Props) {
-  const { application, problems, workloads, claims, change } = props;
+  const { application, stack, problems, workloads, claims, change } = props;
   const { namespace, sites } = application;
+  const { history, revision } = stack?.status ?? {};
+  const commit = history?.find(({ number }) => number === revision)?.commit;
   const charts = [
     ...(sites.length > 0 ? routeCharts(sites.map(({ route }) => route)).slice(0, 2) : []),
     ...(workloads.length > 0
@@ -170,6 +177,7 @@ export function ApplicationSummary(props: Props) {
           <Facts
             items={[
               [factNames.version, <Version application={application} workloads={workloads} />],
+              [m.commit, commit && <CommitName commit={commit} />],
               [factNames.deployed, <DeployedBy change={change} />],
               [
                 factNames.volumes,
@@ -180,6 +188,7 @@ export function ApplicationSummary(props: Props) {
         </Card>
       </div>
       {workloads.length > 0 && <WorkloadsCard {...props} />}
+      {stack && <ImagesCard stack={stack} />}
       {charts.length > 0 && (
         <Toolbar>
           <TimeRangePicker />

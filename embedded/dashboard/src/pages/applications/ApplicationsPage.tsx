@@ -5,15 +5,23 @@ import { DEPLOYMENTS } from "@/api/resources";
 import { defineMessages } from "@/i18n";
 import { DeployLink } from "@/objects/deploy/DeployLink";
 import { common } from "@/objects/names";
+import { type Stack, stackName, useStacks } from "@/objects/stacks";
 import { Link, useNamespace, useParam } from "@/router";
 import { Button, Card, Empty, Notice, Page, SearchInput } from "@/ui";
 import { DiagnosisAsync } from "../diagnosis/DiagnosisAsync";
 import { FindingList } from "../diagnosis/FindingList";
 import { isProblem } from "../diagnosis/model";
+import { NewApplicationLink } from "../stacks/links";
 import { ApplicationCard } from "./ApplicationCard";
 import { FirstDay } from "./FirstDay";
 import { useApplications } from "./hooks";
-import { type Application, type ApplicationReport, applicationPath, problemsOf } from "./model";
+import {
+  type Application,
+  type ApplicationReport,
+  applicationPath,
+  emptyStack,
+  problemsOf,
+} from "./model";
 import { useTraffic } from "./Sites";
 
 const m = defineMessages({
@@ -43,6 +51,13 @@ function rank({ health, sites }: Application): number {
   return sites.length > 0 ? 2 : 3;
 }
 
+/** Returns the applications of the report, and the stacks that have no objects yet. */
+function withEmptyStacks({ applications = [] }: ApplicationReport, stacks: Stack[] = []) {
+  const listed = new Set(applications.map(applicationPath));
+  const empty = stacks.map((one) => emptyStack(one.metadata.namespace ?? "", stackName(one)));
+  return [...applications, ...empty.filter((one) => !listed.has(applicationPath(one)))];
+}
+
 function Content({ report, isStale }: { report: ApplicationReport; isStale: boolean }) {
   const scope = useNamespace();
   const [filter] = useParam("q");
@@ -51,7 +66,11 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
   // The report also covers a user who may list objects only namespace by namespace.
   const mayListAll = useCan("list", DEPLOYMENTS, { namespace: scope }) !== false;
 
-  const all = (report.applications ?? []).toSorted((a, b) => rank(a) - rank(b));
+  const stacks = useStacks(scope).data;
+  // In a report that is cut short, a stack may be missing although it has objects.
+  const all = withEmptyStacks(report, report.applicationsOmitted ? [] : stacks).toSorted(
+    (a, b) => rank(a) - rank(b),
+  );
   const shown = all.filter(({ name, namespace, sites }) =>
     [name, namespace, ...sites.map(({ url }) => url)].some((text) =>
       text.toLowerCase().includes(filter.trim().toLowerCase()),
@@ -73,7 +92,7 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
       {Boolean(report.omitted || report.applicationsOmitted) && (
         <Notice tone="warn">{m.omitted}</Notice>
       )}
-      {report.applications?.length === 0 && <FirstDay namespace={scope} />}
+      {report.applications && all.length === 0 && <FirstDay namespace={scope} />}
       {all.length > 0 && shown.length === 0 && <Empty title={common.noMatches} />}
       {shown.length > 0 && (
         <div className="applications">
@@ -103,10 +122,12 @@ function Content({ report, isStale }: { report: ApplicationReport; isStale: bool
 export function ApplicationsPage() {
   const state = useApplications(useNamespace());
   const [filter, setFilter] = useParam("q");
-  const actions = Boolean(state.data?.applications?.length) && (
-    <div className="row applications-actions">
+  const stacks = useStacks(useNamespace()).data;
+  const actions = Boolean(state.data?.applications?.length || stacks?.length) && (
+    <div className="toolbar applications-actions">
       <SearchInput label={m.filter} value={filter} onChange={setFilter} />
       <DeployLink />
+      <NewApplicationLink />
     </div>
   );
 

@@ -5,6 +5,7 @@ import { DeployLink } from "@/objects/deploy/DeployLink";
 import { Link } from "@/router";
 import { Card, Command, Empty } from "@/ui";
 import { commandLine } from "../shared/shell";
+import { NewApplicationLink } from "../stacks/links";
 
 const m = defineMessages({
   title: ["Nothing is running yet", "还没有运行任何应用"],
@@ -18,7 +19,11 @@ const m = defineMessages({
     "填写镜像、端口和主机名，表单会创建其余的一切。",
   ],
   compose: ["From a Compose file", "使用 Compose 文件"],
-  composeHint: ["Run this in the directory of your project.", "请在项目目录中运行此命令。"],
+  composeHint: [
+    "Paste the file or give the address of a Git repository, and name your site.",
+    "粘贴文件或填写 Git 仓库地址，并指定站点。",
+  ],
+  commandHint: ["Or run this in the directory of your project:", "或在项目目录中运行此命令："],
   manifests: ["From manifests or a chart", "使用清单或 Chart"],
   manifestsHint: [
     "kubectl and Helm work as with any Kubernetes cluster.",
@@ -40,13 +45,15 @@ export function FirstDay({ namespace }: { namespace: string }) {
         {m.hint}
       </Empty>
       <div className="first-day">
+        <Card title={m.compose}>
+          <p>{m.composeHint}</p>
+          <NewApplicationLink />
+          <p className="muted">{m.commandHint}</p>
+          <Command text={deploy} />
+        </Card>
         <Card title={m.image}>
           <p>{m.imageHint}</p>
           <DeployLink />
-        </Card>
-        <Card title={m.compose}>
-          <p>{m.composeHint}</p>
-          <Command text={deploy} />
         </Card>
         <Card title={m.manifests}>
           <p>{m.manifestsHint}</p>

@@ -12,6 +12,7 @@ import {
   STATEFUL_SETS,
 } from "@/api/resources";
 import type { KubeObject, Pod } from "@/api/types";
+import { type Stack, findStack, useStacks } from "@/objects/stacks";
 import { podSpecOf } from "@/objects/workloads";
 import { useDiagnosis } from "../diagnosis/hooks";
 import { refKey, refOf, workloadOf } from "../shared/pods";
@@ -64,11 +65,21 @@ export function useWorkloads(application: Application, scope: string): Workload[
   return all.sort((a, b) => Number(isMain(application, b)) - Number(isMain(application, a)));
 }
 
+/** Returns the Stack of an application that is one. */
+export function useStack({ kind, namespace, name }: Application, scope: string) {
+  return findStack(useStacks(kind === "stack" ? scope : undefined).data, namespace, name);
+}
+
 /** Calls `reload` soon after a rollout has made a step, so that its result shows before the next poll. */
-export function useReloadOnChange(workloads: Workload[], reload: () => void): void {
-  const progress = workloads
-    .map(({ object }) => [object.metadata.generation, replicaCounts(object).ready])
-    .join();
+export function useReloadOnChange(
+  workloads: Workload[],
+  stack: Stack | undefined,
+  reload: () => void,
+): void {
+  const progress =
+    workloads
+      .map(({ object }) => [object.metadata.generation, replicaCounts(object).ready])
+      .join() + [stack?.status?.state, stack?.status?.deployment?.stage].join();
   useEffect(() => {
     const timer = setTimeout(reload, SETTLE_MS);
     return () => clearTimeout(timer);

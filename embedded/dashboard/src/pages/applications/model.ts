@@ -61,6 +61,11 @@ export function applicationPath({
   return `/applications/${[namespace, kind, name].map(encodeURIComponent).join("/")}`;
 }
 
+/** Stands in for a stack that has no objects yet, and which the server therefore does not list. */
+export function emptyStack(namespace: string, name: string): Application {
+  return { kind: "stack", namespace, name, objects: [], sites: [] };
+}
+
 /** Returns the address if a browser may open it: HTTP or HTTPS, and no wildcard. */
 export function webUrl({ url }: Site): URL | undefined {
   if (!/^https?:\/\/[^/*]+(\/|$)/.test(url)) return undefined;

@@ -5,7 +5,7 @@ import { DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, PVCS, SERVICES } from "@/api/reso
 import type { DaemonSet, Deployment, Job } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { common, kindTitle } from "@/objects/names";
-import { SERVICE_LABEL, STACKS, STACK_LABEL, type Stack, stackOf } from "@/objects/stacks";
+import { SERVICE_LABEL, STACKS, STACK_LABEL, type Stack, findStack } from "@/objects/stacks";
 import { Link, listPath, useNamespace } from "@/router";
 import type { Verdict } from "@/status";
 import {
@@ -26,6 +26,7 @@ import { type ApplicationReport, applicationPath, healthBadge } from "../applica
 import { verdictsOf } from "../diagnosis/model";
 import { groupBy, refOf } from "../shared/pods";
 import { WorkloadStatus } from "../shared/WorkloadStatus";
+import { NewApplicationLink } from "./links";
 import { ScheduleStatus } from "./ScheduleStatus";
 
 const m = defineMessages({
@@ -95,9 +96,7 @@ function StackCard({ services, stacks, report, isStale }: CardProps) {
   const { namespace = "", labels } = services[0]?.metadata ?? {};
   const name = labels?.[STACK_LABEL] ?? "";
   const filter = `${STACK_LABEL}=${name}`;
-  const stack = stacks.find(
-    (one) => one.metadata.namespace === namespace && (stackOf(one) ?? one.metadata.name) === name,
-  );
+  const stack = findStack(stacks, namespace, name);
   const application = report?.applications?.find(
     (one) => one.kind === "stack" && one.namespace === namespace && one.name === name,
   );
@@ -162,7 +161,7 @@ export function StacksPage() {
   const data = !loading && lists.some((list) => list.data) ? [...stacks] : undefined;
 
   return (
-    <Page title={m.title}>
+    <Page title={m.title} actions={<NewApplicationLink />}>
       <Async state={{ data, error, loading }}>
         {(found) =>
           found.map(([key, services]) => (
