@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tokio::process::Command;
 
 use super::checkout::Checkout;
-use super::dockerfile::{Dockerfile, Setting};
+use super::dockerfile::{Dockerfile, Setting, is_harmless_trigger};
 use super::recipe::{IMAGE_CONTEXT, Recipe};
 use super::{passing, refused};
 use crate::compose::build_options::{Builder, Invocation};
@@ -274,14 +274,12 @@ impl<'a> Job<'a> {
         };
         let id = id.ok_or_else(|| refused(failed("it was pushed, so put it in a registry")))?;
 
-        // The builder runs an image's ONBUILD instructions, which could name any other image.
         let config =
             self.docker.ask(&["image", "inspect", "--format={{json .Config}}", &id]).await?;
         let config: Value = serde_json::from_str(&config).map_err(passing)?;
-        let triggers = config["OnBuild"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let mut triggers = triggers.map(|text| text.replace(['"', '\'', '\\', '\n', '\r'], ""));
-        if triggers.any(|text| text.to_lowercase().contains("from")) {
-            return Err(refused(failed("its ONBUILD instructions use another image")));
+        let triggers = config["OnBuild"].as_array().into_iter().flatten();
+        if !triggers.filter_map(Value::as_str).all(is_harmless_trigger) {
+            return Err(refused(failed("its ONBUILD instructions use another image or a URL")));
         }
         Ok(())
     }

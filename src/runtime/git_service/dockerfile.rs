@@ -16,6 +16,11 @@ pub(super) enum DockerfileError {
     UnclearImage(usize),
     #[error("line {0}: the node builds only for its own platform: remove --platform")]
     ForeignPlatform(usize),
+    #[error(
+        "line {0}: ADD takes only plain paths of the context here, because Docker would fetch a \
+         URL from the host's network: use COPY, or RUN with curl"
+    )]
+    RemoteSource(usize),
     #[error("line {0}: only ARG can come before the first FROM")]
     BeforeFrom(usize),
     #[error("a `syntax` other than {OFFICIAL_FRONTEND}, or an `escape`, is not supported")]
@@ -107,6 +112,32 @@ fn split_keyword(text: &str) -> (String, &str) {
     let text = text.trim();
     let (keyword, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     (keyword.to_ascii_uppercase(), rest.trim_start())
+}
+
+/// Whether the arguments of an `ADD` surely name no URL. Each URL has a colon, or gets one from a variable or
+/// an escape. The last word is the destination, unless the arguments are JSON.
+fn has_local_sources(mut text: &str) -> bool {
+    if take_options(&mut text).is_none() {
+        return false;
+    }
+
+    let sources = match text.rsplit_once(char::is_whitespace) {
+        Some((sources, _destination)) if !text.starts_with('[') => sources,
+        _ => text,
+    };
+    !sources.contains([':', '$', '\\'])
+}
+
+/// Whether an image's `ONBUILD` instruction, which the builder runs, uses neither another image nor a URL.
+pub(super) fn is_harmless_trigger(instruction: &str) -> bool {
+    let setting = Setting {
+        arguments: &Pairs::new(),
+        predefined: Pairs::new(),
+        contexts: BTreeSet::new(),
+        platform: "",
+    };
+    let read = Dockerfile::read(&format!("FROM scratch\n{instruction}"), &setting);
+    read.is_ok_and(|file| file.images.is_empty())
 }
 
 struct Reader<'a> {
@@ -224,6 +255,7 @@ impl Reader<'_> {
 
         match keyword.as_str() {
             "FROM" => self.read_from(rest, line),
+            "ADD" if !has_local_sources(rest) => Err(DockerfileError::RemoteSource(line)),
             "COPY" | "ADD" | "RUN" => self.read_options(rest, line).map(|()| None),
             _ => Ok(None),
         }
@@ -345,6 +377,8 @@ mod tests {
             ("FROM $UNKNOWN", DockerfileError::UnclearImage(1)),
             ("ARG A=1\nFROM ${A:+b}", DockerfileError::UnclearImage(2)),
             ("FROM --platform=linux/arm64 a", DockerfileError::ForeignPlatform(1)),
+            ("FROM a\nADD --chown=1:1 https://a.test/x $TO", DockerfileError::RemoteSource(2)),
+            ("FROM a\nADD --chown=1:1 x $TO\nONBUILD ADD $URL .", DockerfileError::RemoteSource(3)),
             ("// syntax=other\nFROM a", DockerfileError::BeforeFrom(1)),
             ("# syntax=other/frontend\nFROM a", DockerfileError::Directive),
         ] {

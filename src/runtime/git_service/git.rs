@@ -50,6 +50,10 @@ const SETTINGS: [(&str, &str); 6] = [
     ("gc.auto", "0"),
 ];
 
+/// The starts of the lines in which curl and ssh say why they have no connection.
+const OWN_ERRORS: [&str; 2] = ["fatal: unable to access ", "ssh: "];
+const NO_REPOSITORY: &str = "the server has no such repository or commit, or does not speak Git";
+
 /// The name of every server in its file of known hosts.
 const HOST_ALIAS: &str = "repository";
 const SSH_OPTIONS: [&str; 9] = [
@@ -95,8 +99,7 @@ pub(super) struct Git {
     settings: Vec<(&'static str, String)>,
     environment: Vec<(&'static str, OsString)>,
     ssh: Option<SshFiles>,
-    /// The texts that no message may repeat, whatever the server sends.
-    private: Vec<String>,
+    has_token: bool,
 }
 
 impl Git {
@@ -107,7 +110,7 @@ impl Git {
             settings: SETTINGS.map(|(key, value)| (key, value.to_owned())).into(),
             environment: Vec::new(),
             ssh: None,
-            private: Vec::new(),
+            has_token: remote.token.is_some(),
         };
 
         let mut only_at = Vec::new();
@@ -157,7 +160,6 @@ impl Git {
             let (user, token) = login.split_once(':').unwrap_or(("x-access-token", login));
             let encoded = STANDARD.encode(format!("{user}:{token}"));
             self.settings.push(("http.extraHeader", format!("Authorization: Basic {encoded}")));
-            self.private = vec![encoded, token.to_owned()];
         }
 
         if only_at.is_empty() {
@@ -242,38 +244,40 @@ impl Git {
         let keep = Keep::Start(OUTPUT_BYTES_MAX);
         let output = program::run_and_keep(command, String::new(), timeout, keep).await;
         let output = output.map_err(|error| passing(format!("git for {}: {error}", self.url)))?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+
         match output.status.code() {
             Some(0) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
             Some(NOT_FOUND) => Err(passing("the node has no git: install the package git on it")),
-            _ => Err(self.explain(&String::from_utf8_lossy(&output.stderr))),
+            _ if arguments.contains(&self.url.as_str()) => Err(self.explain(&errors)),
+            _ => Err(passing(format!("git on the node: {}", one_line(errors.trim(), 400)))),
         }
     }
 
+    /// Repeats nothing that the server has sent. It may be a private service of the host, or echo the token.
     fn explain(&self, output: &str) -> Failure {
         let has = |text: &str| output.contains(text);
         let cause = if has("Host key verification failed") {
             "the server's SSH key is not the one that it had at first; if its administrator has \
-             changed the key, stop following the repository and follow it again"
+             changed the key, accept the new one with `clusterd ctl stack git --forget-host-key`"
         } else if has("Load key") {
             "the SSH key is invalid or has a passphrase: give one without a passphrase"
         } else if has("Permission denied (") {
             "the server does not accept the SSH key: add it to the repository as a deploy key"
         } else if has("ssh: not found") || has("ssh: command not found") {
             "the node has no ssh: install OpenSSH's client on it"
-        } else if has("could not read Username") && self.private.is_empty() {
+        } else if has("could not read Username") && !self.has_token {
             "the repository is private or does not exist: check the address, or give a token"
         } else if has("could not read Username") {
             "the server does not accept the token: give one that may read the repository"
         } else if has("returned error: 30") {
             "the server redirects to another address: give that one, which may end with .git"
         } else {
-            ""
+            let own = |line| OWN_ERRORS.iter().find_map(|start| str::strip_prefix(line, start));
+            let error = output.lines().find_map(own);
+            error.map_or(NO_REPOSITORY, |text| text.split_once("': ").map_or(text, |parts| parts.1))
         };
-
-        let secrets = self.private.iter().filter(|secret| !secret.is_empty());
-        let output = secrets.fold(output.to_owned(), |text, secret| text.replace(secret, "***"));
-        let cause = if cause.is_empty() { one_line(output.trim(), 400) } else { cause.to_owned() };
-        passing(format!("cannot read {}: {cause}", self.url))
+        passing(format!("cannot read {}: {}", self.url, one_line(cause, 400)))
     }
 
     pub(super) async fn head(&self, branch: Option<&str>) -> Reply<Head> {

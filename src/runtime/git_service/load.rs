@@ -119,7 +119,7 @@ fn check_builds(
         let Some(build) = &service.build else { continue };
         let place = project.locate(&["services", name, "build"]);
 
-        // The steps of a build run in Docker's network, and Docker itself fetches the URLs of ADD.
+        // The steps of a build run in Docker's network, where the namespace's rules do not apply.
         if is_confined(&request.remote.namespace) {
             return Err(refused(format!(
                 "{place}: a build cannot be confined, so a confined namespace cannot have one; \
