@@ -70,6 +70,21 @@ fn component_peer(component: &str) -> NetworkPolicyPeer {
     }
 }
 
+/// Returns the policy under which the pods of a stack connect only to each other and to DNS.
+pub(crate) fn closing_policy(stack: &str) -> NetworkPolicy {
+    let pod_selector = selector(&[(STACK_LABEL, stack)]);
+    let own = NetworkPolicyPeer { pod_selector: pod_selector.clone(), ..Default::default() };
+    let to = Some(vec![own, component_peer(DNS_COMPONENT)]);
+
+    let spec = NetworkPolicySpec {
+        pod_selector,
+        policy_types: Some(vec!["Egress".to_owned()]),
+        ingress: None,
+        egress: Some(vec![NetworkPolicyEgressRule { to, ports: None }]),
+    };
+    NetworkPolicy { metadata: ObjectMeta::default(), spec: Some(spec) }
+}
+
 /// Whether only the host itself can connect to a port that is published on this address.
 pub(super) fn is_loopback(address: &str) -> bool {
     address.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())

@@ -16,6 +16,7 @@
 //! | [`assembly`] | turns files and stored variables into a submission |
 //! | [`submission`] | what a client submits, and its conversion to a record |
 //! | [`restore`] | chooses the revision and the backups of a restore |
+//! | [`staging`] | separates the project of a copy from its original |
 //! | [`record`] | what a stack keeps of one revision |
 
 pub(crate) mod access;
@@ -29,4 +30,5 @@ pub(crate) mod project;
 pub(crate) mod record;
 pub(crate) mod restore;
 pub(crate) mod routes;
+pub(crate) mod staging;
 pub(crate) mod submission;

@@ -13,6 +13,7 @@ use super::project::stored::Variables;
 use super::routes::Site;
 use crate::model::stack::images::Pin;
 use crate::model::stack::kind::StackSpec;
+use crate::model::stack::staging::Original;
 use crate::model::stack::system_paths::may_hold_data;
 use crate::object::Value;
 
@@ -25,6 +26,9 @@ pub(crate) struct Record {
     /// What was submitted. A revision that the controller has taken over has no spec.
     pub spec: Option<StackSpec>,
     pub variables: Variables,
+    /// The stack from which it is separated, if it is a revision of a staging copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<Original>,
     /// Everything but the workloads.
     pub objects: Vec<Value>,
     /// By the names in the Compose file.

@@ -17,7 +17,9 @@ use super::project::stored::{Source, Variables};
 use super::record::{Pull, Record, ServiceRecord, Untouched};
 use super::routes::proxy::{LocalFile, ProxyRoutes};
 use super::routes::{CheckedSites, Routes};
+use super::staging::{Separated, separate};
 use crate::model::stack::kind::StackSpec;
+use crate::model::stack::staging::CopyStatus;
 use crate::object::Value;
 use crate::stdx::encoding::text::closest_name;
 
@@ -91,15 +93,27 @@ pub(crate) struct Draft {
     pub declared_services: BTreeSet<String>,
     spec: StackSpec,
     variables: Variables,
+    separated: Option<Separated>,
 }
 
 impl Draft {
     /// Checks a submission like any Compose file. `deployed` has the Services that the stack has now.
     pub(crate) fn new(
+        names: [&str; 2],
+        spec: &StackSpec,
+        data: PrivateData,
+        deployed: &[Value],
+    ) -> Result<Self> {
+        Self::separated(names, spec, data, deployed, None)
+    }
+
+    /// Like [`Self::new`]. If the stack is a `copy`, the project is separated from the original.
+    pub(crate) fn separated(
         [stack, namespace]: [&str; 2],
         spec: &StackSpec,
         data: PrivateData,
         deployed: &[Value],
+        copy: Option<&CopyStatus>,
     ) -> Result<Self> {
         let document = spec.project.as_ref().context("the spec needs a project or a rollback")?;
         let count = document["services"].as_object().map_or(0, |services| services.len());
@@ -109,8 +123,6 @@ impl Draft {
         );
 
         let mut project = public::join(document, &data.values)?;
-        let routes =
-            Routes::submitted(&mut project, &spec.sites, data.proxy, data.checked_sites, deployed)?;
         for service in spec.builds.keys() {
             let exists = project.services.contains_key(service);
             ensure!(exists, "spec.builds: the project has no service {service:?}");
@@ -120,14 +132,24 @@ impl Draft {
             scale(&mut project, name, replicas)?;
         }
 
+        let original = copy.map(|copy| &copy.original);
+        let PrivateData { proxy, checked_sites: checked, files, source, .. } = data;
+        original.iter().flat_map(|own| &own.without).for_each(|name| project.remove_service(name));
+        let routes = match original {
+            Some(own) => Routes::of_copy(&mut project, &spec.sites, proxy, checked, own, deployed)?,
+            None => Routes::submitted(&mut project, &spec.sites, proxy, checked, deployed)?,
+        };
+        let separated = copy.map(|copy| separate(&mut project, &files, &source.directory(), copy));
+
         let inputs = Inputs {
             stack: stack.to_owned(),
             namespace: namespace.to_owned(),
             local_node: spec.local_node.clone(),
             images: spec.builds.clone(),
             is_pushed: !spec.builds_are_local,
-            files: data.files,
-            copies_files: spec.copies_files,
+            files,
+            copies_files: spec.copies_files || copy.is_some(),
+            is_copy: copy.is_some(),
             storage_class: spec.storage_class.clone(),
             volume_size: spec.volume_size.as_deref().unwrap_or(DEFAULT_VOLUME_SIZE).to_owned(),
             start_timeout: start_timeout(spec),
@@ -135,7 +157,7 @@ impl Draft {
             routes,
             ..Inputs::default()
         };
-        let Source { variables, declared_volumes, declared_services, .. } = data.source;
+        let Source { variables, declared_volumes, declared_services, .. } = source;
         Ok(Self {
             project,
             inputs,
@@ -143,6 +165,7 @@ impl Draft {
             declared_services,
             spec: spec.clone(),
             variables,
+            separated: separated.transpose()?,
         })
     }
 
@@ -197,7 +220,8 @@ impl Draft {
 
     /// Returns the record, which has no images yet, and the warnings of the conversion.
     pub(crate) fn render(&self) -> Result<(Record, Vec<String>)> {
-        let manifests = convert(&self.project, &self.inputs)?;
+        let mut manifests = convert(&self.project, &self.inputs)?;
+        manifests.warnings.extend(self.separated.iter().flat_map(|own| own.warnings.clone()));
         let routes = &self.inputs.routes;
 
         let mut services = BTreeMap::new();
@@ -208,6 +232,7 @@ impl Draft {
         let record = Record {
             spec: Some(StackSpec { unattended: false, ..self.spec.clone() }),
             variables: self.variables.clone(),
+            copy: self.separated.as_ref().map(|own| own.original.clone()),
             objects: manifests.objects,
             services,
             external: manifests.external,

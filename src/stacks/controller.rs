@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 
 use super::conditions::FAILED;
 use super::pass::{self, Memory, stage};
 use super::preparations::Preparations;
 use super::scope::{Context, Scope, if_found};
+use super::staging::closed_by;
 use super::watches::{Workloads, find_stack, on_change};
 use crate::client::Target;
 use crate::model::stack::kind::{Outcome, RESTORING, Stack, StackStatus, Stage};
@@ -35,6 +37,7 @@ pub(super) struct StackController {
     stacks: Informer<Stack>,
     workloads: Workloads,
     pods: Informer<CachedPod>,
+    policies: Informer<NetworkPolicy>,
     preparations: Preparations,
     /// Of the Stacks that are being deployed, with their UIDs.
     memories: Mutex<HashMap<ObjectKey, (String, Memory)>>,
@@ -54,6 +57,7 @@ impl StackController {
             stacks,
             workloads: Workloads::new(informers),
             pods: informers.of(),
+            policies: informers.of(),
             preparations: Preparations::new(tasks),
             memories: Mutex::default(),
             jobs: NamespacedJobs::new(JobKind::STACKS),
@@ -135,7 +139,10 @@ impl Controller for StackController {
 
         let queue = queue.clone();
         let mut subscriptions = self.workloads.subscribe(enqueue.clone());
-        subscriptions.push(on_change(&self.pods, enqueue));
+        subscriptions.push(on_change(&self.pods, enqueue.clone()));
+        subscriptions.push(self.policies.subscribe_to_changes(move |event| {
+            event.old_and_new().filter_map(|policy| closed_by(policy)).for_each(&enqueue)
+        }));
         subscriptions.push(self.stacks.subscribe_to_changes(move |event| {
             event.newest().into_iter().for_each(|stack| queue.add(stack.key()))
         }));

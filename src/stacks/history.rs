@@ -145,6 +145,8 @@ pub(super) struct Acceptance {
     pub saved_data: Option<SavedData>,
     /// The services whose failure starts a rollback with data.
     pub undone_by: BTreeSet<String>,
+    /// The private data of a copy's first revision, which no spec refers to.
+    pub private_data: Option<Parts>,
     pub changes: Vec<String>,
     pub images: Pins,
     /// Whether all changes are in files that tasks mount, which no rollback restores.
@@ -169,8 +171,8 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     let saved = stack.spec.restore().and_then(|restore| restore.revision.as_ref());
     let restored = saved.or(revision.restores.and_then(|number| status.revision(number)));
     let restored = restored.or(status.latest_accepted().filter(|_latest| revision.is_update));
-    revision.private_data =
-        restored.map_or(&stack.spec.private_data, |restored| &restored.private_data).clone();
+    let submitted = restored.map_or(&stack.spec.private_data, |restored| &restored.private_data);
+    revision.private_data = found.private_data.or(submitted.clone());
     revision.commit = restored.map_or(&stack.spec.commit, |restored| &restored.commit).clone();
     revision.tasks = found.tasks;
     revision.long_tasks = found.long_tasks;

@@ -24,6 +24,7 @@
 //! | [`data`] | applies what a stack asks for to the PVCs that its nodes create |
 //! | [`undo`] | the data that is kept of earlier revisions |
 //! | [`git`] | submits the commits of the branch that a stack follows |
+//! | [`staging`] | closes the outgoing connections of a copy |
 //! | [`schedules`] | starts the runs of scheduled services |
 //! | [`new_images`] | the daily check for new images, and automatic updates |
 //! | [`tasks`] | remembers the tasks that have finished |
@@ -59,6 +60,7 @@ mod remove;
 mod schedules;
 mod scope;
 mod shared_networks;
+mod staging;
 mod stop_marks;
 mod takeover;
 mod tasks;

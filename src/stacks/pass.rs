@@ -19,7 +19,7 @@ use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{
     collect, conditions, execute, git, history, isolation, operation, pins, remove, schedules,
-    stop_marks, takeover, tasks, undo,
+    staging, stop_marks, takeover, tasks, undo,
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
@@ -112,6 +112,7 @@ impl Pass<'_> {
             Live::read(scope, if is_changing { &[&NETWORK, &ROUTES] } else { &[] }).await?;
         let mut wake_in = None;
         if history::has_valid_name(self.stack) {
+            staging::reconcile(scope, self.stack, &live, status).await?;
             if !stored.is_deploying() {
                 self.memory.refused_policies =
                     isolation::add_missing_policies(scope, &live).await?;
@@ -173,6 +174,7 @@ impl Pass<'_> {
             data::cancel_operations(&self.scope).await?;
         }
 
+        staging::begin(self.stack, live, status);
         match &self.stack.spec.operation {
             Some(wanted) => {
                 let record = self.latest_record(status).await?;
@@ -234,6 +236,7 @@ impl Pass<'_> {
             Progress::Done(result) => {
                 self.memory.preparation = None;
                 let Prepared { record, mut found } = (*result)?;
+                staging::accept(record.copy.as_ref(), status);
                 found.images = history::images_of(&record);
                 super::new_images::plan::note_accepted(status, &record);
                 history::accept(self.stack, status, self.scope.write_record(record).await?, found);

@@ -13,7 +13,7 @@ use super::objects::{DATA, NETWORK, ROUTES, WORKLOADS};
 use super::plan::routes::specificity;
 use super::plan::stopping;
 use super::scope::{Scope, if_found};
-use super::{collect, conditions, execute, history, left_images, left_variables};
+use super::{collect, conditions, execute, history, left_images, left_variables, staging};
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::model::stack::one_off::ONE_OFF;
@@ -43,6 +43,7 @@ pub(super) async fn run(
         let failure = match delete_objects(scope, stack, &live).await {
             Ok(true) => {
                 left_images::leave(scope, &live, &stack.status).await?;
+                staging::delete_policy(scope, REASON).await?;
                 left_variables::leave(scope, &live, &stack.status).await?;
                 return release(scope, stack, &mut finalizers).await;
             }

@@ -28,6 +28,11 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
     drop_for_git(new, old);
     drop_for_operation(new, old);
     drop_for_update(new, old);
+    let requests = ["project", "rollback", "update", "git"];
+    let has_other_request = requests.iter().any(|key| new["spec"][key].is_object());
+    if has_other_request && new["spec"]["copy"] == old["spec"]["copy"] {
+        meta::remove(new, &["spec", "copy"]);
+    }
 
     // `ctl` writes new private data for each of its requests.
     let data = &old["spec"]["privateData"];

@@ -16,11 +16,14 @@ use crate::compose::record::Record;
 use crate::compose::routes::Request;
 use crate::compose::submission::{Draft, PrivateData};
 use crate::model::stack::kind::StackSpec;
+use crate::model::stack::staging::CopyStatus;
 
 /// What an edit starts from: a revision's spec and private data. A new stack's spec has no project.
 pub(crate) struct Basis {
     pub spec: StackSpec,
     pub data: PrivateData,
+    /// What the stack is a staging copy of.
+    pub copy: Option<CopyStatus>,
 }
 
 #[derive(Default)]
@@ -79,7 +82,8 @@ impl Basis {
 
         data.files.clone_from(&self.data.files);
         data.proxy_files.clone_from(&self.data.proxy_files);
-        let (record, conversion_warnings) = Draft::new(names, spec, data.clone(), &[])?.render()?;
+        let draft = Draft::separated(names, spec, data.clone(), &[], self.copy.as_ref())?;
+        let (record, conversion_warnings) = draft.render()?;
         Ok(Edited { project, submission, record, conversion_warnings })
     }
 

@@ -72,6 +72,8 @@ pub(crate) struct Inputs {
     pub files: Files,
     /// Whether pods get copies of the project's read-only files, although the local node has those.
     pub copies_files: bool,
+    /// Whether the stack is a staging copy, which shares no network with another stack.
+    pub is_copy: bool,
     /// Whether the namespace enforces a Pod Security level that keeps pods from their host.
     pub is_guarded: bool,
     /// The stack's Secrets in the cluster. One with the wanted content keeps its name.

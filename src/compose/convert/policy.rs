@@ -43,6 +43,10 @@ impl Converter<'_> {
             }
 
             isolation.keys.insert(label_value(key));
+            // Other stacks join a network by its name, so those of a copy have none.
+            if inputs.is_copy {
+                continue;
+            }
             match network.name.as_ref().or(network.external.then_some(key)) {
                 Some(name) => isolation.named_networks.insert(name.clone()),
                 None => isolation.own_networks.insert(format!("{}_{key}", inputs.stack)),

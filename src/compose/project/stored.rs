@@ -223,6 +223,11 @@ impl Source {
         files.map(|path| self.options.working_directory.join(path))
     }
 
+    /// Returns the project's directory. It is empty for a Stack that was written by hand.
+    pub(crate) fn directory(&self) -> PathBuf {
+        super::locate(&self.options, &self.texts).map(|found| found.directory).unwrap_or_default()
+    }
+
     /// Whether a directory is the project's own, or has that below it.
     pub(crate) fn is_in(&self, directory: &Path) -> bool {
         let named = self.options.project_directory.iter();

@@ -13,6 +13,7 @@
 //! | `options` | the passwords, allow lists and redirects in `x-clusterd` |
 //! | `ports` | finds the port of a service whose route names none |
 //! | `proxy` | turns the settings for Traefik and nginx-proxy into routes |
+//! | `staging` | the sites of a copy |
 
 mod address;
 mod caddy;
@@ -21,6 +22,7 @@ mod login;
 mod options;
 pub(crate) mod ports;
 pub(crate) mod proxy;
+mod staging;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -143,6 +143,14 @@ pub(crate) trait PushedImages: Send + Sync + 'static {
 
     async fn remove(&self, namespace: &str, name: &str) -> crate::object::status::Result<()>;
 
+    /// Gives the namespace `to` those images of the namespace `from` that have one of these IDs.
+    async fn share(
+        &self,
+        from: &str,
+        to: &str,
+        ids: &BTreeSet<String>,
+    ) -> crate::object::status::Result<()>;
+
     /// Pushes an image that a node has built.
     async fn adopt(&self, namespace: &str, built: &Built) -> crate::object::status::Result<()>;
 }

@@ -13,6 +13,7 @@ use super::new_images::{ImageChecks, Update};
 use super::operation::{Operation, OperationProgress};
 use super::parts::Parts;
 use super::schedule::ScheduleStatus;
+use super::staging::{CopyRequest, CopyStatus};
 use super::undo::SavedData;
 use crate::object::Value;
 use crate::object::annotations::STACK_LABEL;
@@ -152,6 +153,8 @@ pub(crate) struct StackSpec {
     #[serde(skip_serializing_if = "is_default")]
     pub scale: BTreeMap<String, u32>,
     #[serde(skip_serializing_if = "is_default")]
+    pub copy: Option<CopyRequest>,
+    #[serde(skip_serializing_if = "is_default")]
     pub rollback: Option<Rollback>,
     #[serde(skip_serializing_if = "is_default")]
     pub update: Option<Update>,
@@ -240,6 +243,9 @@ pub(crate) struct StackStatus {
     /// The labels of the services that have been told to stop, or are scaled to zero.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<String>,
+    /// What it is a staging copy of. No request removes this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copy: Option<CopyStatus>,
     /// The revisions, oldest first.
     pub history: Vec<Revision>,
     /// The revision that a plain rollback would restore.

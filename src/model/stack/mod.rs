@@ -15,6 +15,7 @@
 //! | [`one_off`] | the pods of `stack run` and of scheduled commands |
 //! | [`schedule`] | services that run on a schedule |
 //! | [`undo`] | the data that is kept of earlier revisions |
+//! | [`staging`] | stacks that are copies of others |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
 
 pub(crate) mod claims;
@@ -32,6 +33,7 @@ pub(crate) mod parts;
 pub(crate) mod pods;
 pub(crate) mod requests;
 pub(crate) mod schedule;
+pub(crate) mod staging;
 pub(crate) mod system_paths;
 pub(crate) mod undo;
 pub(crate) mod update_window;

@@ -41,7 +41,7 @@ pub(super) async fn new_basis(requests: Requests<'_>) -> Result<Basis> {
 
     let mut data = PrivateData::default();
     data.source = Source::pasted(requests.name, variables);
-    Ok(Basis { spec: StackSpec::default(), data })
+    Ok(Basis { spec: StackSpec::default(), data, copy: None })
 }
 
 /// Returns the latest revision's project, or else that of a first deployment which has been refused.
@@ -69,7 +69,7 @@ pub(super) async fn basis_of(requests: Requests<'_>, stack: &Stack) -> Result<Ba
         Some(parts) => parts.read::<Record>(client, namespace).await?.spec.unwrap_or_default(),
         None => StackSpec { project: None, ..stack.spec.clone() },
     };
-    Ok(Basis { spec, data })
+    Ok(Basis { spec, data, copy: stack.status.copy.clone() })
 }
 
 pub(super) async fn find(requests: Requests<'_>) -> Result<Stack> {
@@ -91,7 +91,7 @@ pub(super) async fn describe(requests: Requests<'_>) -> Result<Value> {
     });
 
     match basis_of(requests, &stack).await {
-        Ok(Basis { spec, data }) => {
+        Ok(Basis { spec, data, .. }) => {
             let source = &data.source;
             let mut variables = answers::variables(source, &Edits::new());
             for variable in &mut variables {

@@ -37,6 +37,9 @@ pub(super) async fn obstacle(
     if waiting.is_empty() {
         return Ok(None);
     }
+    if status.copy.is_some() {
+        return Ok(Some("a staging copy takes no automatic update".to_owned()));
+    }
     if plan::repeats_failure(checks, status, |name| waiting.contains_key(name)) {
         return Ok(Some("the latest deployment has failed; roll it back, or deploy".to_owned()));
     }

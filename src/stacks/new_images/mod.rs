@@ -73,7 +73,10 @@ fn is_concerned(stack: &Stack) -> bool {
             || images.len() == IMAGES_MAX
             || images.values().any(|pin| !pin.digest.is_empty())
     });
-    may_have_tags || stack.status.new_images.is_some() || !request_of(stack).is_empty()
+    // The original of a copy announces the same images.
+    (may_have_tags && stack.status.copy.is_none())
+        || stack.status.new_images.is_some()
+        || !request_of(stack).is_empty()
 }
 
 /// Identifies the records of the revision that runs and of the latest one.

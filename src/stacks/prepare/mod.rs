@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`source`] | converts the project, or reads the revision to restore |
+//! | [`staging`] | makes a stack a copy of another, and keeps it apart |
 //! | [`selection`] | limits a deployment to the services that it names |
 //! | [`runs`] | which services stay stopped, get new pods, or restart with a dependency |
 //! | [`kept_tasks`] | the tasks that a rollback or a change of variables does not run |
@@ -36,6 +37,7 @@ mod room;
 mod runs;
 mod selection;
 pub(super) mod source;
+mod staging;
 mod taken_ports;
 pub(super) mod updates;
 mod volumes;
@@ -86,11 +88,13 @@ pub(super) async fn run(
     let latest = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
     let latest = scope.read_record_if_whole(latest).await?;
 
-    let Prepared { mut record, mut found } = match &stack.spec.update {
-        Some(update) => Box::pin(preparation.update(update)).await?,
-        None if preparation.is_rollback() => preparation.restore(latest.as_ref()).await?,
-        None => preparation.render(latest.as_ref()).await?,
+    let Prepared { mut record, mut found } = match (&stack.spec.copy, &stack.spec.update) {
+        (Some(request), _) => Box::pin(preparation.copy_original(request, rollout)).await?,
+        (_, Some(update)) => Box::pin(preparation.update(update)).await?,
+        _ if preparation.is_rollback() => preparation.restore(latest.as_ref()).await?,
+        _ => preparation.render(latest.as_ref()).await?,
     };
+    preparation.check_separation(&record).await?;
     let mut names = Vec::from_iter(record.services.keys().cloned());
     names.retain(|name| {
         let is_prepared = stack.spec.rollback.is_none() || record.is_applied(name);
@@ -158,6 +162,7 @@ fn describe_changes(
 ) {
     let Some(latest) = latest else {
         let text = match stack.status.latest_accepted() {
+            None if stack.spec.copy.is_some() => return,
             Some(_) => "unknown, because the record of the revision before is lost",
             None => "first deployment",
         };

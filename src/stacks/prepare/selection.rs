@@ -219,7 +219,8 @@ fn combine(
     // A one-off command must not run with settings that the files no longer have.
     record.services.retain(|_, service| !(service.is_dormant && service.is_outdated));
     let untouched = Untouched { services: untouched, objects };
-    Ok(Record { spec: rendered.spec, variables: rendered.variables, untouched, ..record })
+    let Record { spec, variables, copy, .. } = rendered;
+    Ok(Record { spec, variables, copy, untouched, ..record })
 }
 
 /// Limits a project that has been converted again as `record` was.

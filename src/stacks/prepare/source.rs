@@ -10,10 +10,11 @@ use crate::compose::names::label_value;
 use crate::compose::project::apply_docker_defaults;
 use crate::compose::record::{Record, Untouched};
 use crate::compose::routes::ports::{self, FIRST_EPHEMERAL};
-use crate::compose::submission::Draft;
+use crate::compose::submission::{Draft, PrivateData};
 use crate::model::default_addresses::DefaultAddresses;
 use crate::model::stack::kind::Revision;
 use crate::model::stack::kind::{Rollout, Stack, StackSpec};
+use crate::model::stack::staging::CopyStatus;
 use crate::object::pod_security::policy::{Level, parse_namespace_labels};
 use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;
@@ -33,15 +34,48 @@ struct UnclearPort {
     open: Option<BTreeSet<u16>>,
 }
 
+/// A project with its private data.
+#[derive(Clone)]
+pub(super) struct Submitted {
+    pub spec: StackSpec,
+    pub data: PrivateData,
+    /// If the stack is a staging copy, what its project is separated from.
+    pub copy: Option<CopyStatus>,
+}
+
 impl Preparation<'_> {
     pub(super) async fn render(&self, latest: Option<&Record>) -> Result<Prepared> {
+        self.render_submitted(self.read_submitted(&self.stack.spec).await?, latest).await
+    }
+
+    async fn read_submitted(&self, spec: &StackSpec) -> Result<Submitted> {
+        let copy = self.stack.status.copy.clone();
+        if let Some(copy) = copy.as_ref().filter(|copy| copy.pending) {
+            return Err(Error::Refused(format!(
+                "this stack is an unfinished copy of {}; run `stack copy` again, or remove it",
+                copy.original.name
+            )));
+        }
+
+        let data = match &spec.private_data {
+            Some(parts) => self.author.read(parts).await?,
+            None => PrivateData::default(),
+        };
+        Ok(Submitted { spec: spec.clone(), data, copy })
+    }
+
+    pub(super) async fn render_submitted(
+        &self,
+        submitted: Submitted,
+        latest: Option<&Record>,
+    ) -> Result<Prepared> {
         // A Secret that somebody has deleted returns under its name, so that its pods need no restart.
         let mut secrets = self.author.list(SECRET).await?;
         secrets.extend(latest.into_iter().flat_map(secrets_of));
-        let mut draft = self.draft(&self.stack.spec, secrets).await?;
+        let spec = &submitted.spec.clone();
+        let mut draft = self.draft(submitted, secrets).await?;
         self.find_ports(&mut draft).await;
 
-        let spec = &self.stack.spec;
         let mut chosen = BTreeSet::new();
         if !spec.variables_only {
             chosen = draft.chosen_services()?;
@@ -64,7 +98,9 @@ impl Preparation<'_> {
         record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         self.check_renamed_volumes(&record, &declared)?;
         self.check_project_directories(&record)?;
-        self.check_shared_names(&record, &names).await?;
+        if record.copy.is_none() {
+            self.check_shared_names(&record, &names).await?;
+        }
 
         if self.nodes.len() > 1 {
             found.notes = describe_bound_services(&record);
@@ -94,7 +130,8 @@ impl Preparation<'_> {
     }
 
     /// A Secret of `secrets` that has the wanted content keeps its name.
-    async fn draft(&self, spec: &StackSpec, secrets: Vec<Value>) -> Result<Draft> {
+    async fn draft(&self, submitted: Submitted, secrets: Vec<Value>) -> Result<Draft> {
+        let Submitted { spec, data, copy } = submitted;
         if let Some(name) = spec.local_node.as_ref().filter(|_name| !self.nodes.is_empty())
             && !self.nodes.iter().any(|node| node.name() == name)
         {
@@ -103,14 +140,11 @@ impl Preparation<'_> {
             )));
         }
 
-        let data = match &spec.private_data {
-            Some(parts) => self.author.read(parts).await?,
-            None => Default::default(),
-        };
         let Scope { name, namespace, .. } = self.scope().clone();
-        let spec = spec.clone();
         let services = Vec::from_iter(self.live.of_kinds(&[SERVICE]).cloned());
-        let draft = spawn_blocking(move || Draft::new([&name, &namespace], &spec, data, &services));
+        let draft = spawn_blocking(move || {
+            Draft::separated([&name, &namespace], &spec, data, &services, copy.as_ref())
+        });
         let mut draft = draft.await.map_err(Status::internal)??;
 
         draft.inputs.secrets = secrets;
@@ -216,7 +250,8 @@ pub(in crate::stacks) async fn with_found_ports(
 ) -> Result<Option<Record>> {
     let preparation = Preparation::new(scope, stack, rollout, &drop).await?;
     let secrets = secrets_of(record).collect();
-    let mut draft = preparation.draft(&record.spec.clone().unwrap_or_default(), secrets).await?;
+    let submitted = preparation.read_submitted(&record.spec.clone().unwrap_or_default()).await?;
+    let mut draft = preparation.draft(submitted, secrets).await?;
 
     let mut unclear = preparation.find_ports(&mut draft).await;
     unclear.retain(|port| record.is_applied(&port.service));

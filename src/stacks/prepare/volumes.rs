@@ -6,6 +6,7 @@ use super::Preparation;
 use crate::compose::names::object_name;
 use crate::compose::record::Record;
 use crate::model::stack::claims::{VOLUME_NAME, is_implied};
+use crate::model::stack::staging::COPY_OF_STACK;
 use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
@@ -112,6 +113,7 @@ impl Preparation<'_> {
             if let Some(shared) = shared
                 && namespace != self.scope().namespace
                 && !meta::is_deleting(&other)
+                && annotation(&other, COPY_OF_STACK).is_empty()
             {
                 return Err(Error::Refused(format!(
                     "the volume {shared} would start empty, although the stack {stack} has it; deploy with \

@@ -52,6 +52,7 @@ pub(super) async fn run(
     let cluster_zone = system.as_ref().map_or(UTC, cluster_time_zone::named_by);
     let runs = runs_by_owner(scope).await?;
     let now = scope.context.clock.now();
+    let is_off = status.copy.as_ref().is_some_and(|copy| !copy.schedules);
 
     let mut schedules = BTreeMap::new();
     for workload in workloads {
@@ -61,9 +62,8 @@ pub(super) async fn run(
             name: meta::name(workload),
             schedule: annotation(workload, SCHEDULE),
             time_zone: if own_zone.is_empty() { cluster_zone } else { own_zone },
-            is_stopped: [STOPPED, SUSPENDED]
-                .iter()
-                .any(|key| !annotation(workload, key).is_empty()),
+            is_stopped: is_off
+                || [STOPPED, SUSPENDED].iter().any(|key| !annotation(workload, key).is_empty()),
             pods: runs.get(meta::uid(workload)).map_or(&[], Vec::as_slice),
             now,
         };

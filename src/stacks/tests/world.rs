@@ -358,4 +358,13 @@ impl PushedImages for Node {
     async fn remove(&self, _: &str, name: &str) -> Result<()> {
         panic!("{name} has never been pushed")
     }
+
+    async fn share(
+        &self,
+        from: &str,
+        _: &str,
+        _: &std::collections::BTreeSet<String>,
+    ) -> Result<()> {
+        panic!("nothing has been pushed to {from}")
+    }
 }

@@ -8,6 +8,7 @@ use clap::{ArgAction, Args, Subcommand};
 
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::cli::ctl::stack::control::{Restart, Start, Stop};
+use crate::cli::ctl::stack::copy::{Copy, Switches};
 use crate::cli::ctl::stack::cp::Cp;
 use crate::cli::ctl::stack::deploy::Deploy;
 use crate::cli::ctl::stack::exec::Exec;
@@ -65,6 +66,12 @@ enum Action {
     Run(Box<Run>),
     /// Run a command in a running container of a service
     Exec(Exec),
+    /// Make a staging copy of a stack: the same revision on a copy of its data, cut off from the outside
+    Copy(Copy),
+    /// Turn on the outgoing connections or the schedules of a staging copy
+    Allow(Switches),
+    /// Turn off the outgoing connections or the schedules of a staging copy
+    Deny(Switches),
     /// List the stacks of all namespaces, or of the one given with --namespace
     #[command(visible_alias = "list")]
     Ls,
@@ -167,6 +174,9 @@ impl Stack {
             Action::Config(command) => print_config(command, global).await?,
             Action::Run(command) => return Box::pin(command.run(global)).await,
             Action::Exec(command) => return Box::pin(command.run(global)).await,
+            Action::Copy(command) => Box::pin(command.run(global)).await?,
+            Action::Allow(command) => command.set(global, true).await?,
+            Action::Deny(command) => command.set(global, false).await?,
             Action::Ls => listing::print_stacks(global).await?,
             Action::OnStack(action) => Box::pin(action.run(global)).await?,
         }

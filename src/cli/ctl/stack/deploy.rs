@@ -188,7 +188,9 @@ impl Deploy {
         git::check_not_followed(stack, basis.as_ref())?;
         let (project, mut submission) = self.load(stack, basis.as_ref(), disk, warnings).await?;
         // Convert before building, so that an unsupported key is reported at once.
-        let draft = Draft::new([name, namespace], &submission.spec, submission.data.clone(), &[])?;
+        let copy = basis.as_ref().and_then(|basis| basis.status.copy.as_ref());
+        let data = submission.data.clone();
+        let draft = Draft::separated([name, namespace], &submission.spec, data, &[], copy)?;
         let chosen = draft.chosen_services()?;
         let (record, _) = draft.render()?;
         let leftovers = self.find_leftovers(stack, basis.as_ref(), &project, &record).await?;
@@ -267,6 +269,12 @@ impl Deploy {
         project: &Project,
         record: &Record,
     ) -> Result<Option<Leftovers>> {
+        // What Docker has of the project is the original's.
+        if record.copy.is_some() {
+            ensure!(!self.options.import, "--import: a staging copy takes over no project");
+            return Ok(None);
+        }
+
         let is_on_node = record.spec.as_ref().is_some_and(|spec| spec.local_node.is_some());
         if self.options.import {
             ensure!(

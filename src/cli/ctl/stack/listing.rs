@@ -35,7 +35,7 @@ struct Summary<'a> {
     ready: BTreeSet<&'a str>,
     all: BTreeSet<&'a str>,
     /// A stack that somebody has applied from `stack config` has none.
-    state: Option<&'a str>,
+    state: Option<String>,
     /// What the latest check for new images has found.
     images: Option<&'a str>,
 }
@@ -81,7 +81,10 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
     for object in &objects {
         let summary = stacks.entry((object.stack_name(), object.namespace())).or_default();
-        summary.state = Some(&object.status.state);
+        summary.state = Some(match &object.status.copy {
+            Some(copy) => format!("{} (copy of {})", object.status.state, copy.original.name),
+            None => object.status.state.clone(),
+        });
         let images = object.status.new_images.as_ref().map(|checks| checks.summary.as_str());
         summary.images = images.filter(|summary| !summary.is_empty());
         summary.all.extend(object.status.expected_services.iter().map(String::as_str));
@@ -95,9 +98,15 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     let rows =
         stacks.into_iter().map(|((name, namespace), Summary { ready, all, state, images })| {
             let ready = &format!("{}/{}", ready.len(), all.len());
-            [name, namespace, ready, state.unwrap_or("<none>"), images.unwrap_or("<none>")]
-                .map(str::to_owned)
-                .into()
+            [
+                name,
+                namespace,
+                ready,
+                state.as_deref().unwrap_or("<none>"),
+                images.unwrap_or("<none>"),
+            ]
+            .map(str::to_owned)
+            .into()
         });
     print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)
 }

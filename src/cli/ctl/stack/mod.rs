@@ -13,6 +13,7 @@
 //! | `update` | `stack update` |
 //! | `git` | `stack deploy --git`, `stack git` and `stack approve` |
 //! | `control` | `stack stop`, `start` and `restart` |
+//! | `copy` | `stack copy`, `allow` and `deny` |
 //! | `hooks` | names the stop hooks that have failed |
 //! | `request` | finds, writes and watches the Stack object |
 //! | `follow`, `failure` | print a deployment's progress, and describe a service that has failed |
@@ -29,6 +30,7 @@
 mod build;
 mod containers;
 pub(super) mod control;
+pub(super) mod copy;
 pub(crate) mod coverage;
 pub(super) mod cp;
 mod definitions;

@@ -288,5 +288,5 @@ pub(super) async fn read_basis(stack: &Stack<'_>, object: &StackObject) -> Resul
     let parts = object.status.latest_accepted().and_then(|latest| latest.record.as_ref());
     let parts = parts.context("the stack has no revision")?;
     let record: Record = parts.read(&stack.session.http, stack.namespace).await?;
-    Ok(Basis { spec: record.spec.unwrap_or_default(), data })
+    Ok(Basis { spec: record.spec.unwrap_or_default(), data, copy: object.status.copy.clone() })
 }

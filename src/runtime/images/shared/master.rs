@@ -217,6 +217,19 @@ impl PushedImages for ImageService {
         Catalog::update(&*self.client, |catalog| remove(catalog, namespace, name, &canonical)).await
     }
 
+    async fn share(&self, from: &str, to: &str, ids: &BTreeSet<String>) -> Result<()> {
+        let found = get::<Namespace>(&*self.client, "", to).await?;
+        let namespace = found.ok_or_else(|| Status::not_found(&Namespace::gvr(), to))?;
+
+        let mut images = self.list(from, true).await?;
+        images.retain(|image| image.namespace == from && ids.contains(image.id.as_str()));
+        for image in &mut images {
+            to.clone_into(&mut image.namespace);
+            namespace.uid().clone_into(&mut image.namespace_uid);
+        }
+        catalog::bring_back(&*self.client, &images).await
+    }
+
     async fn adopt(&self, namespace: &str, built: &Built) -> Result<()> {
         let push = self.new_push(namespace, &built.name, built.id.clone()).await?;
         let Built { node, key, .. } = built.clone();

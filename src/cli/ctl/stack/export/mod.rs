@@ -65,6 +65,11 @@ impl Export {
     pub(crate) async fn run(&self, stack: &Stack<'_>) -> Result<()> {
         let Stack { session, name, namespace } = stack;
         let object = stack.find_with_history().await?;
+        // The folder would have the original's paths and ports, and nothing would close its connections.
+        anyhow::ensure!(
+            object.status.copy.is_none(),
+            "{name} is a staging copy; export its original"
+        );
         let data = variables::read_data(stack, &object).await?;
         let parts = object.status.latest_accepted().and_then(|latest| latest.record.clone());
         let record: Record = parts.unwrap_or_default().read(&session.http, namespace).await?;
