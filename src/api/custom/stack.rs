@@ -49,6 +49,13 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
         meta::remove(new, &["spec", "unattended"]);
     }
 
+    // A patch that only names another revision has not asked for that revision's data.
+    let is_other_target = new["spec"]["rollback"]["to"] != old["spec"]["rollback"]["to"];
+    let had_data = old["spec"]["rollback"]["withData"] == true;
+    if had_data && is_other_target && new["spec"]["request"] == old["spec"]["request"] {
+        meta::remove(new, &["spec", "rollback", "withData"]);
+    }
+
     if !(old["spec"]["rollback"].is_object() && new["spec"]["project"].is_object()) {
         return;
     }

@@ -71,7 +71,7 @@ impl Preparation<'_> {
 
         match copied {
             Ok(saved) => {
-                let left_out = choice.left_out.iter();
+                let left_out = saved.as_ref().map_or(&choice.left_out, |own| &own.left_out).iter();
                 found.notes.extend(left_out.map(|part| format!("not copied: {part}")));
                 found.notes.extend(saved.iter().map(|saved| {
                     format!("copied {} at {}", saved.contents.join(", "), time::seconds(saved.time))
@@ -204,7 +204,7 @@ impl Preparation<'_> {
             contents: copied.map(claims::describe).collect(),
             backups: result.backups,
             bytes: result.bytes,
-            left_out: choice.left_out.clone(),
+            left_out: [&choice.left_out[..], &result.warnings].concat(),
             task_runs: undo::task_runs(&self.live),
             ..SavedData::default()
         };

@@ -14,6 +14,7 @@ use crate::client::Propagation;
 use crate::compose::record::Record;
 use crate::model::stack::claims::is_host_path;
 use crate::model::stack::kind::{DataRestore, Restore};
+use crate::model::stack::operation::stop_mark;
 use crate::model::stack::undo::SavedData;
 use crate::model::storage::SELECTED_NODE;
 use crate::model::volume_operations::{
@@ -264,10 +265,14 @@ impl Preparation<'_> {
         let scope = self.scope();
         loop {
             let live = Live::read(scope, &[]).await?;
-            let stays = |workload: &Value| {
-                live.has_finished(workload)
-                    && !meta::is_deleting(workload)
-                    && saved.is_none_or(|saved| undo::has_work_of(saved, &live, workload))
+            let stays = |workload: &Value| match saved {
+                _ if meta::is_deleting(workload) => false,
+                None => live.has_finished(workload),
+                Some(saved) if live.has_finished(workload) => {
+                    undo::has_work_of(saved, &live, workload)
+                }
+                // As in a plain rollback, a service that the user has stopped stays stopped.
+                Some(_) => stop_mark(workload).is_some() && live.running_pods(workload).is_empty(),
             };
             let running = Vec::from_iter(live.workloads().filter(|workload| !stays(workload)));
             let stopping = stopping::next(&running, &live, scope.context.clock.now());

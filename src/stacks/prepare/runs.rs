@@ -36,7 +36,7 @@ impl Preparation<'_> {
         let spec = &self.stack.spec;
         let is_stopped = self.live.get(manifest).and_then(stop_mark).is_some();
         let starts_nothing = spec.variables_only || spec.update.is_some() || spec.commit.is_some();
-        let is_rollback = self.is_rollback() && !spec.restores_data();
+        let is_rollback = self.is_rollback() && spec.restore().is_none();
 
         let gets_new_pods = progress.is_changed || spec.force_recreate && progress.runs_again;
         if spec.no_start && !is_stopped && !gets_new_pods {

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use indicatif::HumanBytes;
 use jiff::Timestamp;
 
 use super::follow::{self, Waiting, Warnings};
@@ -86,7 +87,9 @@ impl RollBack {
 
         let time = time::seconds(saved.time);
         let remark = if *outcome == Outcome::Succeeded { "" } else { ", which had not succeeded," };
-        let mut text = format!("This restores revision {number}{remark} and its data of {time}:\n");
+        let size = saved.bytes.map_or(String::new(), |bytes| format!(" ({})", HumanBytes(bytes)));
+        let mut text =
+            format!("This restores revision {number}{remark} and its data of {time}{size}:\n");
         text.extend(saved.contents.iter().map(|part| line(2, part)));
         text.extend(saved.left_out.iter().map(|part| line(0, &format!("Not restored: {part}"))));
 
