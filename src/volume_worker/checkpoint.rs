@@ -36,7 +36,8 @@ pub(super) fn run(
     for (capture, target) in point.volumes.iter().zip(&job.targets) {
         // A file without a staged copy would silently become a hole.
         let listing = &capture.listing;
-        let is_missing = |&it: &usize| listing[it].owns_data() && capture.staged(it).is_none();
+        let is_missing =
+            |&index: &usize| listing[index].owns_data() && capture.staged(index).is_none();
         if let Some(index) = listing.indices().find(is_missing) {
             return Err(io::Error::other("it was not read")).at("copy", &listing.path(index));
         }

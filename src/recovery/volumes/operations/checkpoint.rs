@@ -46,7 +46,10 @@ pub(super) async fn checkpoint(run: &Run) -> Result<String> {
         }
     }
 
-    run.update(|status| (status.backups, status.bytes) = (backups, Some(bytes)));
+    run.update(|status| {
+        status.backups = backups;
+        status.bytes = Some(bytes);
+    });
     Ok(match names(&volumes).join(", ").as_str() {
         "" => "no PVC has data yet, so nothing was copied".to_owned(),
         claims => format!("made a checkpoint of PVC {claims} ({})", HumanBytes(bytes)),

@@ -45,7 +45,7 @@ pub(super) async fn clone_volumes(run: &Run) -> Result<String> {
     for claim in claims {
         pairs.extend(pair(run, claim).await?);
     }
-    run.update(|status| status.claims = pairs.iter().map(|it| it.claim.name.clone()).collect());
+    run.update(|status| status.claims = pairs.iter().map(|pair| pair.claim.name.clone()).collect());
 
     let mut copying = Copying::new(run);
     let mut batches = Vec::new();
@@ -80,7 +80,7 @@ pub(super) async fn clone_volumes(run: &Run) -> Result<String> {
 async fn pair(run: &Run, claim: ObjectKey) -> Result<Option<Pair>> {
     let state = &run.state;
     let existing: Option<PersistentVolumeClaim> = fetch_optional(&state.client, &claim).await?;
-    if let Some(existing) = existing.filter(|it| it.annotation(CREATED_BY) != Some(run.uid()))
+    if let Some(existing) = existing.filter(|pvc| pvc.annotation(CREATED_BY) != Some(run.uid()))
         && (existing.phase() == "Bound" || existing.annotation(SELECTED_NODE).is_some())
     {
         return Err(Error::CloneExists(claim.name));
@@ -118,7 +118,7 @@ async fn prepare<'a>(
     for node in by_node(&originals).into_keys() {
         let mut fills = Vec::new();
         let mut needed = 0_u64;
-        for Pair { claim, data, .. } in pairs.iter().filter(|it| it.original.node() == node) {
+        for Pair { claim, data, .. } in pairs.iter().filter(|pair| pair.original.node() == node) {
             let fill = destination::fill(run, claim.clone(), data, &[]).await?;
             let bytes = run.state.measure(&node, &data.origin, None).await?;
             total = total.saturating_add(bytes);
@@ -136,8 +136,8 @@ async fn prepare<'a>(
         let volumes = destination::provision(run, &fills, &target).await?;
 
         // A pod may have got the PVC its own volume meanwhile, whose data must stay.
-        let is_foreign = |it: &&LocalVolume| {
-            it.claim.annotation(CREATED_BY) != Some(run.uid()) || it.node() != target
+        let is_foreign = |volume: &&LocalVolume| {
+            volume.claim.annotation(CREATED_BY) != Some(run.uid()) || volume.node() != target
         };
         if let Some(volume) = volumes.iter().find(is_foreign) {
             return Err(Error::CloneExists(volume.origin.claim.clone()));

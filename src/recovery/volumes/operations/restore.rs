@@ -314,7 +314,8 @@ async fn note_replaced(switch: &Switch<'_>) -> Result<()> {
     survey::read_inventory(&run.state, &switch.target).await?;
     let kept = run.state.catalog.inventory_of(&switch.target).kept.into_iter();
     let replaced = kept.filter(|copy| copy.token.as_deref() == Some(run.uid()));
-    run.update(|status| status.replaced = replaced.map(|it| (it.origin.claim, it.id)).collect());
+    let ids = replaced.map(|copy| (copy.origin.claim, copy.id)).collect();
+    run.update(|status| status.replaced = ids);
     Ok(())
 }
 

@@ -202,7 +202,7 @@ impl<'a> Switch<'a> {
             let mut displaced = state.keep(&volume, reason);
             if self.run.spec().consume {
                 displaced.seconds =
-                    displaced.seconds.map(|it| it.max(CHECKPOINT_LIFETIME.as_secs()));
+                    displaced.seconds.map(|seconds| seconds.max(CHECKPOINT_LIFETIME.as_secs()));
             }
             members.push(Promotion { displaced, volume, from });
         }

@@ -47,7 +47,7 @@ pub(super) async fn take(
     let cleared = store.with_lock(move |store| {
         let mut earlier = store.kept()?;
         earlier.retain(|copy| copy.is_checkpoint() && copy.token.as_ref() == Some(&repeated));
-        earlier.iter().try_for_each(|it| store.discard_retained(it, "its operation starts again"))
+        earlier.iter().try_for_each(|copy| store.discard_retained(copy, "it is being made again"))
     });
     cleared.await?;
 
@@ -245,7 +245,8 @@ fn discard_oldest_set(store: &Store, copies: &mut Vec<RetainedData>) -> Result<(
 fn exceeds_limits(kept: &[RetainedData], earlier: &[RetainedData], bytes_max: u64) -> bool {
     let checkpoints = || kept.iter().filter(|copy| copy.is_checkpoint());
     let has_too_many = |copy: &RetainedData| {
-        checkpoints().filter(|it| it.origin.handle == copy.origin.handle).count() > PER_VOLUME_MAX
+        checkpoints().filter(|other| other.origin.handle == copy.origin.handle).count()
+            > PER_VOLUME_MAX
     };
 
     total_bytes(checkpoints()) > bytes_max || earlier.iter().any(has_too_many)

@@ -222,9 +222,11 @@ fn lacking(store: &Store, bytes: u64) -> u64 {
     machine::disk(&store.storage).map_or(0, |disk| bytes.saturating_sub(disk.available))
 }
 
+/// Returns the retained data that gives way, in that order: first the checkpoints, and the oldest first.
 fn expendable(store: &Store) -> Result<Vec<RetainedData>> {
     let mut copies = store.kept()?;
     copies.retain(|copy| store.is_expendable(copy));
+    copies.sort_by_key(|copy| !copy.is_checkpoint());
     Ok(copies)
 }
 

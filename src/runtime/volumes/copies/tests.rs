@@ -214,6 +214,16 @@ fn copies_of(namespace: usize, count: usize) -> impl Iterator<Item = RetainedDat
 }
 
 #[test]
+fn a_checkpoint_pushes_out_no_deleted_data() {
+    let mut copies = Vec::from_iter(copies_of(0, NAMESPACE_COPIES_MAX + 1));
+    let newest = &mut copies[NAMESPACE_COPIES_MAX];
+    newest.copied = Some(at(0));
+    newest.token = Some("operation".to_owned());
+
+    assert_eq!(upkeep::surplus(copies.clone()), copies[NAMESPACE_COPIES_MAX..]);
+}
+
+#[test]
 fn a_namespace_with_many_copies_pushes_out_only_its_own() {
     let one_greedy = copies_of(0, 1).chain(copies_of(1, NAMESPACE_COPIES_MAX + 2));
     assert_eq!(upkeep::surplus(one_greedy.collect()), Vec::from_iter(copies_of(1, 2)));

@@ -167,8 +167,9 @@ pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
 }
 
 /// Returns those of `copies`, which are sorted by age, that exceed the limits. It is always the namespace
-/// with the most copies that loses its oldest.
-pub(super) fn surplus(copies: Vec<RetainedData>) -> Vec<RetainedData> {
+/// with the most copies that loses one: its oldest checkpoint, or else its oldest copy.
+pub(super) fn surplus(mut copies: Vec<RetainedData>) -> Vec<RetainedData> {
+    copies.sort_by_key(|copy| !copy.is_checkpoint());
     let total = copies.len();
     let mut by_namespace = BTreeMap::<String, Vec<RetainedData>>::new();
     for copy in copies.into_iter().rev() {

@@ -73,9 +73,9 @@ async fn companions(
         && local.iter().all(|key| key.name != claim)
         && copies.iter().any(|copy| copy.claim == claim && copy.kind == BackupKind::Deleted);
     let is_undelete = is_deleted || spec.kind == OperationKind::Undelete;
-    copies.retain(|it| match is_undelete {
-        true => it.kind == BackupKind::Deleted,
-        false => matches!(it.kind, BackupKind::Scheduled | BackupKind::Manual),
+    copies.retain(|copy| match is_undelete {
+        true => copy.kind == BackupKind::Deleted,
+        false => matches!(copy.kind, BackupKind::Scheduled | BackupKind::Manual),
     });
 
     let newest = copies.iter().filter(|copy| copy.claim == claim).max_by_key(|copy| copy.time);
