@@ -45,6 +45,14 @@ pub(crate) struct PrivateData {
     pub proxy_files: ProxyFiles,
 }
 
+impl PrivateData {
+    /// Whether the user has accepted routes although their proxy's configuration could not be read.
+    pub(crate) fn are_routes_public(&self) -> bool {
+        self.checked_sites.are_public
+            || self.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty())
+    }
+}
+
 /// Puts a project and its routes into a spec, and returns the private data that goes with the spec.
 pub(crate) fn submit(project: &Project, routes: Routes, spec: &mut StackSpec) -> PrivateData {
     let left_out = routes.proxy.as_ref().map_or(&[][..], |proxy| &proxy.left_out);

@@ -33,7 +33,7 @@ const ROUTES: &[(&str, &[&str])] = &[
     ),
     (
         "/clusterd/v1/stacks",
-        &["/source", "/preview", "/submit", "/restore/plan", "/restore/submit"],
+        &["/source", "/preview", "/submit", "/webhook", "/restore/plan", "/restore/submit"],
     ),
     (
         "/ui",

@@ -78,6 +78,10 @@ impl Basis {
         if has_new_text || spec.sites != self.spec.sites {
             warnings.extend(deploy_all(spec, [&before, &project], &data.source));
         }
+        if has_new_text {
+            spec.commit = None;
+            self.keep_unused_variables(&mut data.source);
+        }
         data.source.is_edited = self.data.source.is_edited || has_new_text;
 
         data.files.clone_from(&self.data.files);
@@ -104,15 +108,13 @@ impl Basis {
     fn reload(&self, source: &Source, edit: &Edit) -> Result<(Project, Submission)> {
         let (mut project, source) = project::reload(source, edit.variables.clone())?;
 
-        let PrivateData { proxy, checked_sites, proxy_files, .. } = &self.data;
+        let PrivateData { proxy, proxy_files, .. } = &self.data;
         let sites = edit.sites.as_ref().unwrap_or(&self.spec.sites);
         let routes = &Request {
             added: sites.iter().map(|site| site.parse()).collect::<Result<_, _>>()?,
             removed: Vec::new(),
             uses_proxy_routes: Some(proxy.is_some()),
-            are_routes_public: edit.are_routes_public
-                || checked_sites.are_public
-                || proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty()),
+            are_routes_public: edit.are_routes_public || self.data.are_routes_public(),
         };
         let read = |path: &Path| {
             proxy_files.get(path).cloned().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
@@ -141,6 +143,15 @@ impl Basis {
             warnings.push(text);
         }
         Ok(warnings)
+    }
+
+    /// Keeps the values that new text no longer refers to. The data of a removed service may still need them.
+    fn keep_unused_variables(&self, new: &mut Source) {
+        for (name, value) in &self.data.source.variables.project {
+            if !new.used.contains(name) && !new.edits.contains_key(name) {
+                new.variables.project.entry(name.clone()).or_insert_with(|| value.clone());
+            }
+        }
     }
 
     /// The cluster has only the files that the project mounted when it was deployed.

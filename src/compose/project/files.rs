@@ -150,7 +150,9 @@ impl<'a> Reader<'a> {
         let EnvFile { path, origin, is_raw, is_required } = file;
         let name = relative_path(path, &self.project_directory);
         let stored = self.shared.stored.files.get(&name).cloned();
-        let is_needed = *is_required && stored.is_none();
+        // Pasted text and most repositories have no `.env`. The variables that the user sets take its place.
+        let is_replaced = self.source.is_detached() && self.variable_files.contains(path);
+        let is_needed = *is_required && stored.is_none() && !is_replaced;
 
         // The stored values come first, because the file's lines may refer to them.
         let mut kept = stored.unwrap_or_default();

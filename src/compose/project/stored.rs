@@ -162,8 +162,7 @@ impl Source {
         stored
     }
 
-    /// Returns the source of a project whose text is still to be pasted. It has an empty `.env`, so that
-    /// `env_file: .env` gives a service all variables that the user sets.
+    /// Returns the source of a project whose text is still to be pasted.
     pub(crate) fn pasted(stack: &str, variables: Variables) -> Self {
         let directory = Path::new(PASTED_DIRECTORY);
         let options = Options {
@@ -172,7 +171,7 @@ impl Source {
             is_detached: true,
             ..Options::default()
         };
-        let texts = [PASTED_FILE, ".env"].map(|name| (directory.join(name), String::new())).into();
+        let texts = [(directory.join(PASTED_FILE), String::new())].into();
         Self { options, texts, variables, ..Self::default() }
     }
 

@@ -46,11 +46,19 @@ pub(super) fn problems(error: &anyhow::Error) -> Vec<Message> {
     messages(format!("{error:#}").lines().map(str::trim))
 }
 
-#[derive(Default, Serialize)]
+/// Describes the difference between two lists of the values of `--host`.
+pub(super) fn changed_sites(old: &[String], new: &[String]) -> Vec<String> {
+    let [old, new] = [old, new].map(BTreeSet::from_iter);
+    let added = new.difference(&old).map(|site| format!("site {site}: added"));
+    added.chain(old.difference(&new).map(|site| format!("site {site}: removed"))).collect()
+}
+
+#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Variable {
     pub name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Only `GET /source` returns it.
+    #[serde(skip)]
     pub value: Option<String>,
     pub is_set: bool,
     /// Whether it has neither a value nor a default.
@@ -63,7 +71,7 @@ pub(super) struct Variable {
     pub hint: String,
 }
 
-/// Lists the variables that a source has or refers to, without their values. It need not have been loaded.
+/// Lists the variables that a source has or refers to. It need not have been loaded.
 pub(super) fn variables(source: &Source, edits: &Edits) -> Vec<Variable> {
     let mut references = references::find(source.compose_texts().into_values());
     let mut names = BTreeSet::from_iter(source.variable_names().into_iter().map(str::to_owned));
@@ -79,7 +87,7 @@ pub(super) fn variables(source: &Source, edits: &Edits) -> Vec<Variable> {
         };
 
         Variable {
-            value: None,
+            value: value.map(str::to_owned),
             is_set: value.is_some(),
             is_missing: reference.is_needed && value.is_none(),
             is_required: reference.is_required,

@@ -1,11 +1,10 @@
 //! Checks pasted text or edits, describes what they would change, and submits them.
 
-use std::collections::BTreeSet;
-
 use anyhow::anyhow;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::git::{self, Repository};
 use super::{Result, Subject, answers, changed_meanwhile, conflict, stored, submitted};
 use crate::client::Client;
 use crate::compose::assembly::{Basis, Edit, Edited, Submission};
@@ -41,16 +40,19 @@ pub(super) struct Draft {
     pub files: Vec<File>,
     pub variables: Edits,
     pub sites: Option<Vec<String>>,
-    new_volumes: bool,
+    pub git: Option<Repository>,
+    pub new_volumes: bool,
     pub public_routes: bool,
 }
 
 impl Draft {
-    fn edit(&self) -> Edit {
+    fn edit(&self, stack: Option<&Stack>) -> Edit {
+        // The sites of a stack that follows Git come with a commit, and a rollback may have restored others.
+        let follows_git = stack.is_some_and(|stack| stack.status.git.is_some());
         Edit {
             variables: self.variables.clone(),
             files: self.files.iter().map(|file| (file.name.clone(), file.text.clone())).collect(),
-            sites: self.sites.clone(),
+            sites: self.sites.clone().filter(|_sites| !follows_git),
             are_routes_public: self.public_routes,
         }
     }
@@ -115,7 +117,15 @@ pub(super) async fn preview(client: &dyn Client, draft: Draft) -> Result<Value> 
         "after": "",
     });
     let basis = draft.basis(requests, stack.as_ref()).await?;
-    let edit = draft.edit();
+    if let Some(change) = git::change_of(requests, stack.as_ref(), &draft).await? {
+        let source = &basis.data.source;
+        let variables = git::variables(requests, stack.as_ref(), source, &draft.variables).await?;
+        answer["variables"] = json!(variables);
+        git::describe_change(stack.as_ref(), &change, &mut answer);
+        return Ok(answer);
+    }
+
+    let edit = draft.edit(stack.as_ref());
     match check(requests, &basis, &edit) {
         Ok(edited) => describe(requests, basis, &edited, &mut answer)?,
         Err(error) => {
@@ -144,10 +154,7 @@ fn describe(
     answer["before"] = yaml(&basis.spec).into();
     answer["after"] = yaml(&submission.spec).into();
 
-    let [old, new] = [&basis.spec, &submission.spec].map(|spec| BTreeSet::from_iter(&spec.sites));
-    let mut found = Vec::from_iter(new.difference(&old).map(|site| format!("site {site}: added")));
-    found.extend(old.difference(&new).map(|site| format!("site {site}: removed")));
-
+    let mut found = answers::changed_sites(&basis.spec.sites, &submission.spec.sites);
     if basis.spec.project.is_none() {
         found.insert(0, "first deployment".to_owned());
     } else {
@@ -182,8 +189,14 @@ pub(super) async fn submit(client: &dyn Client, draft: Draft) -> Result<Value> {
     let requests = subject.requests(client);
     let stack = draft.find_stack(requests).await?;
 
+    if let Some(change) = git::change_of(requests, stack.as_ref(), &draft).await? {
+        let stack = or_create(requests, stack).await?;
+        return submitted(change.submit(&requests, &stack).await?);
+    }
+
     let basis = draft.basis(requests, stack.as_ref()).await?;
-    let Submission { mut spec, data, .. } = check(requests, &basis, &draft.edit())?.submission;
+    let Submission { mut spec, data, .. } =
+        check(requests, &basis, &draft.edit(stack.as_ref()))?.submission;
 
     let stack = or_create(requests, stack).await?;
     spec.new_volumes = draft.new_volumes;

@@ -8,12 +8,14 @@
 //! | `GET /source` | the stored Compose files, sites and variables |
 //! | `POST /preview`, `POST /submit` | check a draft and describe it; write it into the Stack |
 //! | `POST /restore/plan`, `POST /restore/submit` | the same for a restore from backups |
+//! | `POST /webhook` | the address and the secret of the webhook of a stack that follows Git |
 //!
 //! What is wrong with a user's input is a list of `problems` in a successful response. Such a message may
 //! quote a password, and the audit log records the messages of failures.
 
 mod answers;
 mod draft;
+mod git;
 mod restore;
 mod stored;
 mod turns;
@@ -155,6 +157,7 @@ async fn answer(client: &dyn Client, request: &ServiceRequest) -> Result<Value> 
         }
         "/preview" if is_post => draft::preview(client, body(request)?).await,
         "/submit" if is_post => draft::submit(client, body(request)?).await,
+        "/webhook" if is_post => git::enable_webhook(client, body(request)?).await,
         "/restore/plan" if is_post => restore::plan(client, body(request)?).await,
         "/restore/submit" if is_post => restore::submit(client, body(request)?).await,
         _ => Err(Status::no_such_path().into()),

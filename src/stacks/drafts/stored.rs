@@ -3,7 +3,7 @@
 use anyhow::anyhow;
 use serde_json::json;
 
-use super::{Failure, Result, answers};
+use super::{Failure, Result, git};
 use crate::compose::assembly::Basis;
 use crate::compose::project::stored::{Edits, Source, Variables};
 use crate::compose::record::Record;
@@ -90,23 +90,34 @@ pub(super) async fn describe(requests: Requests<'_>) -> Result<Value> {
         "variables": [],
     });
 
+    // A stack that still waits for its first commit has no file.
+    let is_pasted = stack.status.git.is_none();
     match basis_of(requests, &stack).await {
         Ok(Basis { spec, data, .. }) => {
             let source = &data.source;
-            let mut variables = answers::variables(source, &Edits::new());
-            for variable in &mut variables {
-                let value = source.values(&variable.name).pop_first();
-                variable.value = value.map(str::to_owned);
-            }
+            let variables = git::variables(requests, Some(&stack), source, &Edits::new()).await?;
+            let with_values = variables.into_iter().map(|variable| {
+                let mut shown = json!(variable);
+                if let Some(value) = variable.value {
+                    shown["value"] = value.into();
+                }
+                shown
+            });
 
-            let files = source.compose_texts().into_iter();
+            let files = source
+                .compose_texts()
+                .into_iter()
+                .filter(|(_, text)| is_pasted || !text.is_empty());
             answer["files"] =
                 files.map(|(name, text)| json!({"name": name, "text": text})).collect();
             answer["sites"] = json!(spec.sites);
-            answer["variables"] = json!(variables);
+            answer["variables"] = with_values.collect();
         }
         Err(Failure::Input(reason)) => answer["readOnly"] = format!("{reason:#}").into(),
         Err(failure) => return Err(failure),
+    }
+    if let Some(followed) = &stack.status.git {
+        git::describe(followed, &mut answer);
     }
     Ok(answer)
 }

@@ -74,9 +74,9 @@ def pasted(route: str, stack: str, end: str = "") -> Route:
     return request
 
 
-def restored(step: str) -> Route:
+def of_absent_stack(route: str) -> Route:
     wish = {"name": "none", "namespace": NAMESPACE}
-    return lambda size: Request(url(f"{STACKS}/restore/{step}", n=names(size)), "POST", wish, (404,))
+    return lambda size: Request(url(f"{STACKS}/{route}", n=names(size)), "POST", wish, (404,))
 
 
 def annotated(size: int) -> Manifest:
@@ -155,7 +155,7 @@ DOCUMENTS: dict[str, Route] = {
     f"{STACKS}/preview": pasted("preview", "big"),
     # Its last line is an error, so that the stack is loaded but never deployed.
     f"{STACKS}/submit": pasted("submit", "big", "    depends_on: [none]\n"),
-    **{f"{STACKS}/restore/{step}": restored(step) for step in ["plan", "submit"]},
+    **{f"{STACKS}/{route}": of_absent_stack(route) for route in ["webhook", "restore/plan", "restore/submit"]},
     IMAGES: padded(IMAGES, namespace=NAMESPACE),
     f"{IMAGES}/uploads": lambda size: Request(
         url(f"{IMAGES}/uploads", namespace=NAMESPACE, node="none", key="a", offset=0), "PUT", "a" * 1000 * size

@@ -22,12 +22,10 @@ pub(in crate::cli::ctl::stack) async fn left_behind(
         data => data.context("cannot read the sites of the removed stack")?,
     };
 
-    let is_public = data.checked_sites.are_public
-        || data.proxy.as_ref().is_some_and(|proxy| !proxy.unread.is_empty());
     let remembered = [json!({"metadata": {"annotations": {
         HOST_FLAGS: data.checked_sites.flags.join(","),
         PROXY_ROUTES: data.proxy.is_some().to_string(),
-        PUBLIC_ROUTES: is_public.to_string(),
+        PUBLIC_ROUTES: data.are_routes_public().to_string(),
     }}})];
 
     if let Some(flags) = flags_of(&remembered) {
