@@ -48,7 +48,11 @@ pub(super) async fn reconcile(
         return Ok(None);
     }
 
-    let listed = scope.list_of::<VolumeBackup>(&scope.namespace, &ListOptions::default()).await?;
+    // The outcome of a deployment is stored even if this fails.
+    let listed = scope.list_of::<VolumeBackup>(&scope.namespace, &ListOptions::default()).await;
+    let listed = listed.inspect_err(|error| tracing::warn!(%error, "cannot list a stack's copies"));
+    let Ok(listed) = listed else { return Ok(Some(CHECK_INTERVAL)) };
+
     let now = scope.context.clock.now();
     let all = status.history.iter_mut().filter_map(|revision| revision.data.as_mut());
     Ok(all.filter_map(|saved| check(saved, &listed, now)).min())

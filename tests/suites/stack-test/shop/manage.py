@@ -32,5 +32,6 @@ if __name__ == "__main__":
         INSTALLED_APPS=["shop"],
         ROOT_URLCONF=__name__,
         SECRET_KEY="test",
+        TIME_ZONE=None,
     )
     execute_from_command_line()
