@@ -13,7 +13,6 @@ use serde_json::json;
 use super::files::{Reader, relative_path};
 use super::model::Remark;
 use super::source::{Content, Node};
-use crate::compose::names::object_name;
 
 /// The start of the name of each volume that stands for a directory of the project.
 pub(crate) const VOLUME_PREFIX: &str = "dir-";
@@ -134,7 +133,8 @@ fn make_volumes(binds: Vec<Bind<'_>>, reader: &mut Reader) -> Result<BTreeMap<St
             return Err(node.error(&key, text));
         }
 
-        let name = object_name(&format!("{VOLUME_PREFIX}{relative}"));
+        let plain = relative.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        let name = format!("{VOLUME_PREFIX}{}", plain.to_ascii_lowercase());
         if paths.insert(name.clone(), top.clone()).is_some_and(|other| other != top) {
             let text = format!("another path becomes the volume {name} too; rename one of them");
             return Err(node.error(&key, &text));

@@ -121,7 +121,7 @@ impl Requests<'_> {
     }
 
     /// Replaces the spec, whose private data must have been stored, and returns the new Stack. Returns `None`
-    /// if somebody else has replaced it since `stack` was read, because the spec may be derived from that one.
+    /// if somebody else has replaced it since `stack` was read, because the spec may depend on that one.
     pub(crate) async fn submit(
         &self,
         stack: &Stack,
