@@ -137,10 +137,12 @@ fn separate_volumes(project: &mut Project) {
         *volume = Volume { name, ..Volume::default() };
     }
 
-    let bound = project.volumes.extract_if(.., |_, volume| {
+    let is_bound = |(_, volume): &(String, Volume)| {
         has_option(volume, "bind") && option(volume, "device").starts_with('/')
-    });
-    let bound = BTreeMap::from_iter(bound);
+    };
+    let (bound, others): (BTreeMap<_, _>, _) =
+        std::mem::take(&mut project.volumes).into_iter().partition(is_bound);
+    project.volumes = others;
     for mount in mounts_of(project).filter(|mount| mount.kind == "volume") {
         let Some(volume) = mount.source.as_ref().and_then(|key| bound.get(key)) else { continue };
         let inside = mount.volume.subpath.take().unwrap_or_default();

@@ -100,7 +100,7 @@ async fn measure(kubelet: &Kubelet, ids: Vec<String>) {
         };
 
         match recorded.await {
-            Ok(()) => _ = kubelet.volumes.changed.send_replace(()),
+            Ok(()) => kubelet.volumes.changed.send_replace(()),
             Err(error) => tracing::debug!("failed to measure retained data: {error:#}"),
         }
     }
