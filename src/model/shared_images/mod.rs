@@ -17,7 +17,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::model::stack::git_calls::Built;
 use crate::stdx::ids;
 
 /// The prefix of the masters' API. Its parameter `namespace` is empty for all namespaces.
@@ -134,6 +133,19 @@ impl SharedImage {
 /// The resource whose permissions govern pushed images.
 pub(crate) const RBAC_GROUP: &str = "clusterd.io";
 pub(crate) const RBAC_RESOURCE: &str = "images";
+
+/// An image that a node has built from Git. [`PushedImages::adopt`] must follow within minutes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Built {
+    /// The value for `spec.builds`. It depends on the content, so a build that changes nothing keeps it.
+    pub name: String,
+    pub id: ImageId,
+    pub node: String,
+    /// Names the upload on the node.
+    pub key: String,
+    pub warnings: Vec<String>,
+}
 
 /// The list of pushed images, for the components of a master. It checks no permission.
 #[async_trait::async_trait]

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use super::kind::StackSpec;
-use crate::model::shared_images::ImageId;
+pub(crate) use crate::model::shared_images::Built;
 use crate::object::Value;
 
 /// The node service that takes a [`Call`], and returns a [`Reply`].
@@ -120,19 +120,6 @@ pub(crate) struct Build {
     pub service: String,
     /// The pull secrets that the stack's pods have. A build starts only from images that those may use.
     pub pull_secrets: Vec<Secret>,
-}
-
-/// An image that waits on its node. `PushedImages::adopt` must follow within minutes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Built {
-    /// The value for `spec.builds`. It depends on the content, so a build that changes nothing keeps it.
-    pub name: String,
-    pub id: ImageId,
-    pub node: String,
-    /// Names the upload on the node.
-    pub key: String,
-    pub warnings: Vec<String>,
 }
 
 /// Why a call has failed.
