@@ -47,6 +47,8 @@ function seeProgress(page: Page, title: string, outcome: string): Promise<void> 
 async function paste(page: Page, text: string): Promise<void> {
   await editor(page).click();
   await page.keyboard.press("Control+A");
+  // If Chromium replaced highlighted text itself, it would add a style that the policy forbids.
+  await page.keyboard.press("Delete");
   await page.keyboard.insertText(text);
 }
 
@@ -120,13 +122,14 @@ export const STACK_STEPS: Record<string, (page: Page) => Promise<void>> = {
 
     await page.waitForURL(`**${NOTES}`);
     await page.getByRole("region", { name: "Progress" }).getByText("Succeeded").waitFor();
-    await link(page, "http://notes.example").waitFor();
+    await page.getByRole("link", { name: "://notes.example" }).waitFor();
     assert.equal(inPod("echo $GREETING $DB_PASSWORD $VERSION"), `hello ${password} first`);
     assert.ok(!ctl("get stack notes -n notes -o json").includes(password));
   },
 
   "stacks: a new image is announced, and a viewer cannot act on it": async (page) => {
     pushImage("second");
+    await visit(page, NOTES);
     await button(page, "Check now").click();
     await page.getByText("There is a new image for web").waitFor();
     await screenshot(page, "the notice of a new image");

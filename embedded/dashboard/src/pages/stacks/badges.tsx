@@ -62,7 +62,9 @@ export function stateBadge(
   if (stack.metadata.deletionTimestamp) return { text: m.removing, tone: "muted" };
 
   const outcome = stack.status?.deployment?.outcome;
-  if (!outcome || outcome === "Succeeded") return { text: m.notDeployed, tone: "muted" };
+  if (!outcome) return { text: m.notDeployed, tone: "muted" };
+  // It has objects, but the report is incomplete or older than they are.
+  if (outcome === "Succeeded") return undefined;
   return { text: outcomeText[outcome], tone: OUTCOME_TONES[outcome] };
 }
 

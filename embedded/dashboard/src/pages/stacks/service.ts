@@ -66,7 +66,8 @@ export interface Preview {
   problems: Problem[];
   warnings: Problem[];
   variables: Variable[];
-  services: { name: string; suggestedPort: number | null }[];
+  /** `ports` has those that may serve HTTP. */
+  services: { name: string; ports: number[] }[];
   sites: { service: string; host: string; path: string }[];
   changes: string[];
   before: string;
@@ -79,9 +80,6 @@ export interface Submitted {
   objectName: string;
   generation: number;
 }
-
-/** Has only the problems if there are any. */
-type Answer = Submitted & { problems: Problem[] };
 
 export interface RestoreWish {
   namespace: string;
@@ -115,10 +113,11 @@ export function describeProblem({ message, file, line }: Problem): string {
   return file && !message.includes(file) ? `${place}: ${message}` : message;
 }
 
-async function submit(route: string, body: object): Promise<Submitted> {
-  const { problems, ...submitted } = await post<Answer>(route, body);
-  if (problems.length > 0) throw new Error(problems.map(describeProblem).join("\n"));
-  return submitted;
+/** Fails with the problems of the answer, which then has nothing else. */
+async function submit<T = Submitted>(route: string, body: object): Promise<T> {
+  const answer = await post<T & { problems: Problem[] }>(route, body);
+  if (answer.problems.length > 0) throw new Error(answer.problems.map(describeProblem).join("\n"));
+  return answer;
 }
 
 /** If the server cannot even begin to load the project, its answer has only the problems. */
@@ -139,4 +138,4 @@ export const submitRestore = (wish: RestoreWish, plan: string) =>
 
 /** Makes the webhook's secret if the stack has none. */
 export const enableWebhook = (namespace: string, name: string) =>
-  post<WebhookAddress>("webhook", { namespace, name });
+  submit<WebhookAddress>("webhook", { namespace, name });

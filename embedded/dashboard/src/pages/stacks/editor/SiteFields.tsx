@@ -40,8 +40,11 @@ export function SiteFields({ form, source, change, preview, namespace }: Props) 
   const set = (index: number, row: SiteRow) => change({ sites: rows.with(index, row) });
 
   const services = preview?.services ?? [];
-  const suggested = services.find(({ suggestedPort }) => suggestedPort) ?? services[0];
-  const add = () => change({ sites: [...rows, { service: suggested?.name ?? "", host: "" }] });
+  // A guess could publish a database, so the user chooses unless there is only one candidate.
+  const candidates =
+    services.length > 1 ? services.filter(({ ports }) => ports.length > 0) : services;
+  const suggested = candidates.length === 1 ? candidates[0]?.name : undefined;
+  const add = () => change({ sites: [...rows, { service: suggested ?? "", host: "" }] });
 
   const hosts = new Set(preview?.sites.map(({ host }) => host));
   const ofFile = [...hosts].filter((host) => !rows.some((row) => row.host.startsWith(host)));

@@ -70,31 +70,34 @@ const CONSENTS = [
 /** Stands in until the user has named the stack, so that the server can already list its variables. */
 const UNNAMED = "new-application";
 
-function NameFields({ form, change }: SectionProps) {
+function NameField({ form, change }: SectionProps) {
   return (
     <Card>
-      <div className="stack">
-        <TextField
-          label={common.name}
-          hint={m.nameHint}
-          placeholder="shop"
-          required
-          value={form.name ?? ""}
-          onChange={(name) => change({ name: name.trim() })}
-        />
-        <div className="row">
-          <Segmented
-            label={m.origin}
-            value={form.origin ?? "file"}
-            onChange={(origin) => change({ origin })}
-            options={[
-              { value: "file", label: fileText.title },
-              { value: "git", label: sourceText.repository },
-            ]}
-          />
-        </div>
-      </div>
+      <TextField
+        label={common.name}
+        hint={m.nameHint}
+        placeholder="shop"
+        required
+        value={form.name ?? ""}
+        onChange={(name) => change({ name: name.trim() })}
+      />
     </Card>
+  );
+}
+
+function OriginChoice({ form, change }: SectionProps) {
+  return (
+    <div className="row">
+      <Segmented
+        label={m.origin}
+        value={form.origin ?? "file"}
+        onChange={(origin) => change({ origin })}
+        options={[
+          { value: "file", label: fileText.title },
+          { value: "git", label: sourceText.repository },
+        ]}
+      />
+    </div>
   );
 }
 
@@ -165,9 +168,10 @@ function StackEditor({ namespace, name, source, reloadSource }: EditorProps) {
         }}
       >
         <fieldset className="stack" disabled={isPending}>
-          {!source && <NameFields {...section} />}
+          {!source && <NameField {...section} />}
+          {!source?.git && <OriginChoice {...section} />}
           {followsGit(form, source) && <RepositoryFields {...section} />}
-          {(source || form.origin !== "git") && (
+          {form.origin !== "git" && (
             <FileFields
               {...section}
               isLocked={isPending}

@@ -40,7 +40,7 @@ export function siteRows(sites: string[]): SiteRow[] {
 }
 
 export function followsGit(form: Form, source: Source | undefined): boolean {
-  return source ? source.git !== null : form.origin === "git";
+  return Boolean(source?.git) || form.origin === "git";
 }
 
 /** An empty field of the form stands for the default. */
