@@ -107,7 +107,7 @@ class Front(BaseHTTPRequestHandler):
 
         self.note("requests", f"{self.headers['User-Agent'].split('/')[0]} {self.command} {self.path}")
         if (self.work / "limited").exists():
-            return self.reply(429, {"Retry-After": "10"})
+            return self.reply(429, {"Retry-After": "45"})
         if "/blobs/" in url.path:
             return self.reply(307, {"Location": f"http://127.0.0.1:{REGISTRY_PORT}{url.path}"})
 

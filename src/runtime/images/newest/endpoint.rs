@@ -28,7 +28,7 @@ pub(super) struct Endpoint {
     address: String,
     /// Whether Docker takes any certificate from it, or none.
     is_insecure: bool,
-    pub is_plain: bool,
+    is_plain: bool,
     /// Whether it is from `registry-mirrors` in Docker's configuration.
     pub is_mirror_of_docker: bool,
 }
@@ -60,11 +60,13 @@ impl Endpoint {
             return mirrors.chain([secure(DOCKER_HUB_API)]).collect();
         }
 
-        if !is_insecure(&image.registry, &docker.insecure_registries).await {
-            return vec![secure(&image.registry)];
-        }
-        let endpoint = Self { is_insecure: true, ..secure(&image.registry) };
-        vec![endpoint.clone(), Self { is_plain: true, ..endpoint }]
+        let is_insecure = is_insecure(&image.registry, &docker.insecure_registries).await;
+        vec![Self { is_insecure, ..secure(&image.registry) }]
+    }
+
+    /// Changes to plain HTTP, if Docker would try that next. Returns whether it has.
+    pub(super) fn drop_tls(&mut self) -> bool {
+        self.is_insecure && !std::mem::replace(&mut self.is_plain, true)
     }
 
     /// Whether a login or a token may travel without TLS.

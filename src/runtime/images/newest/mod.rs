@@ -46,8 +46,12 @@ pub(super) async fn answer(
 
     let mut failures = Vec::new();
     for source in &sources {
-        for endpoint in Endpoint::all_of(&Reference::parse(&source.name), &features).await {
-            let asked = timeout_at(deadline, ask(request, source, &endpoint, question)).await;
+        for mut endpoint in Endpoint::all_of(&Reference::parse(&source.name), &features).await {
+            let mut asked = timeout_at(deadline, ask(request, source, &endpoint, question)).await;
+            if matches!(asked, Ok(Err(RegistryError::Connection(_)))) && endpoint.drop_tls() {
+                asked = timeout_at(deadline, ask(request, source, &endpoint, question)).await;
+            }
+
             match asked.unwrap_or(Err(RegistryError::Timeout)) {
                 Ok(answer) => return Ok(answer),
                 Err(RegistryError::RateLimited { seconds }) => {
