@@ -15,8 +15,8 @@ use crate::object::compose_hooks::{HOOKS, Hooks};
 use crate::object::container_settings::{CONTAINER_SETTINGS, ContainerSettings};
 use crate::object::{Value, meta};
 
-const HARMLESS_IN_POD: &str = "affinity dnsConfig dnsPolicy enableServiceLinks hostAliases hostname \
-    hostnameOverride nodeSelector restartPolicy shareProcessNamespace \
+const HARMLESS_IN_POD: &str = "affinity dnsConfig dnsPolicy enableServiceLinks hostAliases \
+    hostname hostnameOverride nodeSelector restartPolicy shareProcessNamespace \
     terminationGracePeriodSeconds topologySpreadConstraints";
 const HARMLESS_IN_CONTAINER: &str = "args command env envFrom image imagePullPolicy lifecycle \
     livenessProbe name readinessProbe resources restartPolicy startupProbe stdin \

@@ -42,10 +42,8 @@ pub(super) fn begin(stack: &Stack, status: &mut StackStatus) {
         &format!("it was overtaken by a later request of {}", author.user),
     );
 
-    if let Some(request) = &stack.spec.git {
-        return super::git::take_request(stack, request, status);
-    }
-    if stack.spec == (StackSpec { request: stack.spec.request.clone(), ..StackSpec::default() }) {
+    let empty = StackSpec { request: stack.spec.request.clone(), ..StackSpec::default() };
+    if stack.spec == empty || stack.spec.git.is_some() {
         return;
     }
 

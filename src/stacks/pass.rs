@@ -182,6 +182,9 @@ impl Pass<'_> {
             }
             None => history::begin(self.stack, status),
         }
+        if let Some(request) = &self.stack.spec.git {
+            git::take_request(self.stack, request, status);
+        }
         Ok(())
     }
 

@@ -118,15 +118,15 @@ pub(super) fn check_against_git(new: &Value, old: Option<&Value>) -> Option<Fiel
 
     let problem = match request.as_object() {
         None if is_local && followed.is_object() => {
-            let text = "the stack follows a Git branch, so push the change there, or first end that \
-                        with `clusterd ctl stack git NAME --unfollow`";
+            let text = "the stack follows a Git branch, so push the change there, or first run \
+                        `clusterd ctl stack git NAME --unfollow`";
             return Some(FieldError::forbidden("spec.project", text));
         }
         None => return None,
         Some(_) if has_others => "it cannot go with another request",
         Some(fields) if ends && fields.len() > 1 => "`unfollow` cannot go with another field",
         Some(_) if request["follow"].is_null() && followed.is_null() => {
-            "the stack follows no Git branch; name one with `clusterd ctl stack deploy NAME --git URL`"
+            "the stack follows no Git branch; see `clusterd ctl stack deploy NAME --git URL`"
         }
         Some(_) if request["follow"].is_null() && !request["credentials"].is_null() => {
             "`credentials` need `follow`"

@@ -33,7 +33,9 @@ pub(super) async fn answer(client: &dyn Client, request: &ServiceRequest) -> Res
     let is_name = |text: &str| names::validate_dns_label(text).is_empty();
     let place = request.path.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/'));
     let place = place.filter(|&(namespace, name)| is_name(namespace) && is_name(name));
-    let (namespace, name) = place.filter(|_| request.method == Method::POST).ok_or_else(refusal)?;
+    let (&Method::POST, Some((namespace, name))) = (&request.method, place) else {
+        return Err(refusal());
+    };
 
     // An unknown stack gets the same work and the same answer, so that nobody learns which stacks exist.
     let secret = webhook::secret(client, namespace, name).await;

@@ -167,7 +167,9 @@ impl Follower {
 
         // The Secret is read as the author, so only who may read a token can have it sent anywhere.
         let author = self.author().await?;
-        if let Some(credentials) = self.credentials.as_ref().filter(|_| self.login.is_none()) {
+        if self.login.is_none()
+            && let Some(credentials) = &self.credentials
+        {
             self.login = Some(author.read(&credentials.data).await?);
         }
 

@@ -26,6 +26,8 @@ pub(in crate::stacks) fn take_request(
     let earlier = status.git.take().map(|git| *git).unwrap_or_default();
     let source = request.follow.clone().unwrap_or_else(|| earlier.source.clone());
     if request.unfollow || source.url.is_empty() {
+        // The next pass deletes the token.
+        status.deployment.iter_mut().for_each(|rollout| rollout.is_collected = false);
         return;
     }
 

@@ -63,7 +63,7 @@ pub(super) struct GitFlags {
     /// With --git, a file with TOKEN or USER:TOKEN, or - for standard input [default: $CLUSTERD_GIT_TOKEN]
     #[arg(long, value_name = "FILE", requires = "git")]
     git_token_file: Option<PathBuf>,
-    /// With --git, a private SSH key, or - for standard input [default: a new key, whose public half is printed]
+    /// With --git, a private SSH key, or - for standard input [default: a new key]
     #[arg(long, value_name = "FILE", requires = "git", conflicts_with = "git_token_file")]
     deploy_key: Option<PathBuf>,
     /// With --git, replace the stack's deploy key with a new one

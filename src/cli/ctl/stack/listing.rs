@@ -108,7 +108,16 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
             .map(str::to_owned)
             .into()
         });
-    print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)
+    print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)?;
+
+    for object in &objects {
+        if object.status.git.as_ref().is_some_and(|git| git.problem().is_some()) {
+            let name = object.stack_name();
+            let command = command("git", name, object.namespace());
+            notice!("{name} may lack its branch's newest commit; see `{command}`.");
+        }
+    }
+    Ok(())
 }
 
 #[derive(Args, Debug)]

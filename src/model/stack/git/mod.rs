@@ -247,7 +247,7 @@ impl GitStatus {
     /// Returns what keeps the branch's newest commit from running, until somebody acts.
     pub(crate) fn problem(&self) -> Option<String> {
         if !self.poll_error.is_empty() {
-            return Some(format!("cannot read {}: {}", self.source.url, self.poll_error));
+            return Some(format!("the poll fails: {}", self.poll_error));
         }
 
         let commit = self.commit.as_ref()?;
