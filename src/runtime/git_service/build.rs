@@ -69,7 +69,10 @@ impl Docker {
     }
 
     fn command(&self, variables: &Pairs) -> Command {
-        let mut command = Command::new("docker");
+        // This ends a build even if clusterd is killed meanwhile, and so cannot end it itself.
+        let limit = (BUILD_TIMEOUT + COMMAND_TIMEOUT).as_secs().to_string();
+        let mut command = Command::new("timeout");
+        command.args(["-s", "KILL", &limit, "docker"]);
         command.current_dir(&self.scratch).env_clear().envs(variables);
 
         command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| SEARCH_PATH.into()));

@@ -111,7 +111,10 @@ impl Checkout {
         let fetch = ["fetch", "--quiet", "--depth=1", "--no-tags", "--", &git.url, commit];
         if let Err(failure) = git.run(repository, &fetch, FETCH_TIMEOUT).await {
             let text = format!("the commit's download is larger than {} MiB", FILE_BYTES_MAX >> 20);
-            return Err(if checkout.has_full_download() { refused(text) } else { failure });
+            return Err(match checkout.has_full_download() {
+                true => refused(text),
+                false => passing(format!("cannot fetch it: {failure}")),
+            });
         }
 
         let log = ["log", "--max-count=1", "--format=%s", commit];

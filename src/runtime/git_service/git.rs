@@ -243,7 +243,7 @@ impl Git {
 
         let keep = Keep::Start(OUTPUT_BYTES_MAX);
         let output = program::run_and_keep(command, String::new(), timeout, keep).await;
-        let output = output.map_err(|error| passing(format!("git for {}: {error}", self.url)))?;
+        let output = output.map_err(|error| passing(format!("git on the node: {error}")))?;
         let errors = String::from_utf8_lossy(&output.stderr);
 
         match output.status.code() {
@@ -277,7 +277,7 @@ impl Git {
             let error = output.lines().find_map(own);
             error.map_or(NO_REPOSITORY, |text| text.split_once("': ").map_or(text, |parts| parts.1))
         };
-        passing(format!("cannot read {}: {}", self.url, one_line(cause, 400)))
+        passing(one_line(cause, 400))
     }
 
     pub(super) async fn head(&self, branch: Option<&str>) -> Reply<Head> {
@@ -298,8 +298,8 @@ impl Git {
                 host_key: self.host_key().map_err(passing)?,
             }),
             None => Err(passing(match branch {
-                Some(branch) => format!("{} has no branch {branch:?}: check its name", self.url),
-                None => format!("{} has no default branch: name one with --branch", self.url),
+                Some(branch) => format!("it has no branch {branch:?}: check the name"),
+                None => "it has no default branch: name one with --branch".to_owned(),
             })),
         }
     }
