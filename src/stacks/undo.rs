@@ -17,7 +17,7 @@ use super::objects::annotation;
 use super::scope::Scope;
 use crate::client::ListOptions;
 use crate::model::stack::claims::{self, HOST_PATH, is_host_path};
-use crate::model::stack::kind::{Rollback, Rollout, Stack, StackSpec, StackStatus};
+use crate::model::stack::kind::{Outcome, Rollback, Rollout, Stack, StackSpec, StackStatus};
 use crate::model::stack::undo::SavedData;
 use crate::model::volume_operations::{Phase, VolumeBackup};
 use crate::object::{Value, meta};
@@ -137,15 +137,21 @@ pub(super) fn has_work_of(saved: &SavedData, live: &Live, task: &Value) -> bool 
 }
 
 /// Submits a rollback with data as the author of a failed update, if the file asks for that. Returns whether
-/// it has, in which case the Stack has changed.
+/// it has, in which case the Stack has changed. `status` must still be the stored one.
 pub(super) async fn roll_back_if_asked(
     scope: &Scope,
     stack: &Stack,
     status: &mut StackStatus,
 ) -> Result<bool> {
-    let is_stored = stack.status.deployment.as_ref().is_some_and(Rollout::is_undoing_itself);
-    let is_due = |own: &&mut Rollout| is_stored && own.generation == stack.generation();
-    let Some(rollout) = status.deployment.as_mut().filter(is_due) else { return Ok(false) };
+    let has_ended = |own: &&mut Rollout| own.outcome != Outcome::Deploying;
+    let Some(rollout) = status.deployment.as_mut().filter(has_ended) else { return Ok(false) };
+
+    // Only the first look at a failure decides. A failed deployment is still followed, and a service that
+    // fails days later must not set the data back.
+    if !rollout.is_undoing_itself() || rollout.generation != stack.generation() {
+        rollout.undone_by.clear();
+        return Ok(false);
+    }
 
     let spec = StackSpec {
         request: format!("undo-{}", rollout.revision),

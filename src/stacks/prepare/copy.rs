@@ -25,8 +25,8 @@ use crate::model::storage::SELECTED_NODE;
 use crate::model::volume_operations::{
     self, BACKUP_SCHEDULE, OperationKind, OperationSpec, OperationStatus, VolumeOperation,
 };
+use crate::object::Value;
 use crate::object::annotations::STACK_LABEL;
-use crate::object::{Value, time};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::Acceptance;
@@ -73,9 +73,9 @@ impl Preparation<'_> {
             Ok(saved) => {
                 let left_out = saved.as_ref().map_or(&choice.left_out, |own| &own.left_out).iter();
                 found.notes.extend(left_out.map(|part| format!("not copied: {part}")));
-                found.notes.extend(saved.iter().map(|saved| {
-                    format!("copied {} at {}", saved.contents.join(", "), time::seconds(saved.time))
-                }));
+                found
+                    .notes
+                    .extend(saved.iter().map(|own| format!("copied {}", own.contents.join(", "))));
                 found.saved_data = saved;
             }
             Err(Error::Refused(reason)) if spec.unattended => {
