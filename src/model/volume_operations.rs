@@ -132,6 +132,10 @@ pub(crate) struct BackupSpec {
     /// Whether `restic repair` has cut lost data out of this backup.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub damaged: bool,
+    /// Whether it is the result of an [`OperationKind::Checkpoint`]. Its type is then `Standby`, because
+    /// release 0.4.0 could neither list nor remove an object of a new type after a rollback.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub checkpoint: bool,
 }
 
 /// Which cluster made a copy.
@@ -156,8 +160,6 @@ pub(crate) enum BackupKind {
     Moved,
     Standby,
     SetAside,
-    /// The result of an [`OperationKind::Checkpoint`].
-    Checkpoint,
 }
 
 /// A request to do something with a PVC's data, once. Deleting it cancels the work.

@@ -168,6 +168,7 @@ fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec 
         cluster: copy.lineage().map(|lineage| lineage.cluster.clone()),
         ownership: ownership(identity, origin),
         damaged: copy.is_damaged(),
+        checkpoint: copy.is_checkpoint,
         generation: copy.generation().map(|generation| generation.number),
         companions: if has_set { copy.companions().to_vec() } else { Vec::new() },
         ..BackupSpec::default()
@@ -177,8 +178,7 @@ fn spec_of(copy: &DataCopy, namespace: &str, identity: &Identity) -> BackupSpec 
         Place::Directory => BackupSpec { kind: BackupKind::SetAside, ..common },
         Place::Standby => BackupSpec { kind: BackupKind::Standby, ..common },
         Place::Retained { reason, expires, .. } => {
-            let kind = if copy.is_checkpoint { BackupKind::Checkpoint } else { kind_of(reason) };
-            BackupSpec { kind, expires, bytes: copy.retained_bytes, ..common }
+            BackupSpec { kind: kind_of(reason), expires, bytes: copy.retained_bytes, ..common }
         }
         Place::Repository { is_manual, bytes, .. } => {
             let kind = if is_manual { BackupKind::Manual } else { BackupKind::Scheduled };

@@ -6,13 +6,17 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
 use super::stage::THREADS_IN_PAUSE;
-use super::{Baseline, Baselines, Start};
+use super::{Baseline, Baselines, Error, PAUSE_MAX, Start};
+use crate::volume_worker::freezer::Urgency;
 use crate::volume_worker::job::{Progress, Source};
+
+/// Even a slow disk reads this much data and its copy within a pause.
+const UNREHEARSED_BYTES_MAX: u64 = 256 << 20;
 
 impl Baselines {
     /// Lists directories whose pods are not known yet.
@@ -47,12 +51,39 @@ impl Baselines {
         if let Some(volume) = self.volumes.first() {
             volume.stage.sync_disk()?;
         }
-        self.copy_while_running()
+        self.copy_while_running()?;
+        self.rehearse()
+    }
+
+    /// Does the work of a pause while the pods run, to learn how long it takes for each large directory.
+    fn rehearse(&mut self) -> io::Result<()> {
+        for Baseline { root, survey, stage } in &mut self.volumes {
+            if survey.walk.size.disk_bytes <= UNREHEARSED_BYTES_MAX {
+                continue;
+            }
+            survey.repeat(root, Timestamp::now())?;
+            survey.find_mappings()?;
+
+            let _urgency = Urgency::raise()?;
+            let started = Instant::now();
+            for index in survey.files_to_copy().take_while(|_| started.elapsed() < PAUSE_MAX) {
+                stage.copy_live(root, survey, index, THREADS_IN_PAUSE)?;
+            }
+            stage.expected_pause = started.elapsed();
+        }
+
+        Ok(())
     }
 
     /// Fixes the point in time, and returns the longest pause. `cgroups` has the pods of each directory.
     pub(crate) fn catch_up(&mut self, cgroups: &[Vec<PathBuf>]) -> io::Result<Duration> {
         self.cgroups = cgroups.concat();
+
+        // A pause that reaches its limit would stop the pods for that long, and yield no copy.
+        let in_use = self.volumes.iter().zip(cgroups).filter(|(_, own)| !own.is_empty());
+        if in_use.map(|(volume, _)| volume.stage.expected_pause).sum::<Duration>() >= PAUSE_MAX {
+            return Err(io::Error::other(Error::PauseTooLong));
+        }
 
         for (Baseline { root, survey, stage }, own) in self.volumes.iter_mut().zip(cgroups) {
             survey.has_pods = !own.is_empty();

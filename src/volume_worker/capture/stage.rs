@@ -8,6 +8,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -28,6 +29,8 @@ pub(super) struct Stage {
     has_reflinks: bool,
     /// With this, nothing is copied before the end of the pause.
     subvolume: Option<Subvolume>,
+    /// How long a rehearsal has taken to update the copies. It is zero if there was none.
+    pub expected_pause: Duration,
 }
 
 struct Staged {
@@ -43,6 +46,7 @@ impl Stage {
             copies: HashMap::new(),
             has_reflinks: false,
             subvolume: Subvolume::of(source),
+            expected_pause: Duration::ZERO,
         }
     }
 

@@ -47,15 +47,8 @@ export interface VolumeBackup extends KubeObject {
     id: string;
     claim: string;
     volume: string;
-    type:
-      | "Scheduled"
-      | "Manual"
-      | "Deleted"
-      | "Replaced"
-      | "Moved"
-      | "Standby"
-      | "SetAside"
-      | "Checkpoint";
+    type: "Scheduled" | "Manual" | "Deleted" | "Replaced" | "Moved" | "Standby" | "SetAside";
+    checkpoint?: boolean;
     time: string;
     node: string;
     bytes?: number;

@@ -37,7 +37,8 @@ function backupColumns(claim: PersistentVolumeClaim): Column<VolumeBackup>[] {
       title: common.type,
       cell: (backup) => (
         <>
-          {backup.spec.type} {isOfEarlierClaim(backup, claim) && <Badge>{m.earlier}</Badge>}
+          {backup.spec.checkpoint ? "Checkpoint" : backup.spec.type}{" "}
+          {isOfEarlierClaim(backup, claim) && <Badge>{m.earlier}</Badge>}
         </>
       ),
     },

@@ -147,7 +147,7 @@ fn cells(backup: &VolumeBackup, restores: &Restores, now: Timestamp) -> Vec<Stri
         namespace.to_owned(),
         spec.id.clone(),
         spec.claim.clone(),
-        format!("{:?}", spec.kind),
+        if spec.checkpoint { "Checkpoint".to_owned() } else { format!("{:?}", spec.kind) },
         time::seconds(spec.time),
         time::human_duration((now.as_second() - spec.time.as_second()).max(0)),
         size.unwrap_or_else(|| "<unknown>".to_owned()),
