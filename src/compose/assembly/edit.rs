@@ -76,6 +76,8 @@ impl Basis {
             replicas(&project) == replicas(&before)
         });
         if has_new_text || spec.sites != self.spec.sites {
+            // The deployment before may have failed before it could remove its services.
+            spec.prune = self.spec.prune;
             warnings.extend(deploy_all(spec, [&before, &project], &data.source));
         }
         if has_new_text {
@@ -204,7 +206,7 @@ fn deploy_all(
     spec.variables_only = false;
     spec.no_deps = false;
     spec.prepares_only = false;
-    spec.prune = before.services.keys().any(|name| !project.services.contains_key(name));
+    spec.prune |= before.services.keys().any(|name| !project.services.contains_key(name));
     spec.services.clear();
     if spec.prune && source.declared_services.len() > project.services.len() {
         // A deployment of named services prunes none that the files still have in another profile.

@@ -4,6 +4,7 @@ import json
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +30,7 @@ WEB = """services:
 """
 WORKER = "  worker: {image: 'base:1', command: [sleep, '9999'], stop_grace_period: 1s}\n"
 PASSWORD = {"DB_PASSWORD": "walnut-41"}
+DEPLOYMENT_SECONDS = 300
 
 
 def ctl(*arguments: str | Path) -> str:
@@ -52,6 +54,8 @@ def files(text: str) -> list[Json]:
 
 
 def status_of(stack: str) -> Json:
+    """Pauses first, because each call starts a process and is repeated while a test waits."""
+    time.sleep(1)
     status: Json = json.loads(ctl("get", "-n", stack, f"stack/{stack}", "-o", "json")).get("status", {})
     return status
 
@@ -85,7 +89,7 @@ class User:
             rollout = status_of(draft["name"]).get("deployment", {})
             return bool(rollout.get("generation") == answer["generation"] and rollout["outcome"] != "Deploying")
 
-        wait_until("the deployment ends", has_ended)
+        wait_until("the deployment ends", has_ended, DEPLOYMENT_SECONDS)
         rollout: Json = status_of(draft["name"])["deployment"]
         require(rollout["outcome"] == outcome, f"expected {outcome}: {rollout}")
         return rollout
