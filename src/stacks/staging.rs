@@ -131,7 +131,9 @@ async fn close(scope: &Scope) -> Result<bool> {
 
 /// A policy leaves open connections alone, so the pods that may have some are replaced. Their volumes stay.
 async fn end_connections(scope: &Scope, live: &Live) -> Result<()> {
-    for pod in live.all_pods().chain(&live.one_offs).filter(|pod| pods::is_running(pod)) {
+    let all = live.all_pods().chain(&live.one_offs);
+    // A pending pod may be running a step of `pre_start`.
+    for pod in all.filter(|pod| pods::is_running(pod) || pods::phase(pod) == "Pending") {
         scope.delete(POD, &json!(pod), "the outgoing connections of a copy are turned off").await?;
     }
     Ok(())

@@ -231,7 +231,9 @@ impl Deploy {
         if let Ok(deployed) = &deployed
             && !(self.waiting.is_detached() || self.options.prepares_only)
         {
-            let mut started = record.sites;
+            // Only the cluster knows that the data of a removed copy makes the new stack a copy too.
+            let is_foreseen = record.copy.is_some() == deployed.status.copy.is_some();
+            let mut started = if is_foreseen { record.sites } else { Vec::new() };
             started.retain(|site| chosen.contains(&site.service) && !self.options.no_start);
             sites::print(stack, &started).await?;
             print_data(stack, deployed).await?;

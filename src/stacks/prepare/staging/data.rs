@@ -24,6 +24,7 @@ use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
+use crate::stacks::execute::adapted_to;
 use crate::stacks::objects::{PVC, annotation, label};
 use crate::stacks::prepare::Preparation;
 use crate::stacks::staging::delete_clone_operations;
@@ -188,7 +189,10 @@ async fn pair_claims(source: &Source, record: &Record) -> Result<BTreeMap<String
             let Some(found) = theirs.iter().find(|other| meta::name(other) == wanted) else {
                 return refuse(format!("the PVC {wanted} of {} is gone", original.name));
             };
-            pairs.insert(name.to_owned(), like(found));
+            // An external PVC may be smaller than the volume that takes its place.
+            let mut pair = like(found);
+            pair.spec["resources"] = adapted_to(Some(found), claim)["spec"]["resources"].take();
+            pairs.insert(name.to_owned(), pair);
             continue;
         };
 

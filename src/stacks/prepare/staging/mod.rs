@@ -196,7 +196,10 @@ impl Preparation<'_> {
             return refuse(text.to_owned());
         }
 
-        // Policies add up. Those of the stack's own services lead only to each other.
+        // Policies add up. One that a user adds later is a choice, like `stack allow`.
+        if self.stack.status.latest_accepted().is_some() {
+            return Ok(());
+        }
         let policies = scope.select(&[POLICY], "").await?;
         match policies.iter().find(|policy| self.may_open(policy)) {
             Some(policy) => refuse(format!(
