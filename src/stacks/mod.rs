@@ -30,6 +30,7 @@
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
 //! | [`drafts`] | the HTTP service through which the dashboard previews and submits, on every master |
+//! | [`wanted`] | which nodes to ask about a service's image |
 //! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
 
 mod changes;
@@ -67,6 +68,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod undo;
+mod wanted;
 mod watches;
 
 use std::sync::Arc;

@@ -214,6 +214,7 @@ pub(super) fn explain(
             }
         });
         if let Some(update) = image.update.as_ref().filter(|_update| !is_tried(image))
+            && status.copy.is_none()
             && image.notice.as_ref().is_none_or(|notice| notice.id != update.id)
         {
             let services = name_some(image.services.iter());

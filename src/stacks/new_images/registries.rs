@@ -18,8 +18,8 @@ use crate::stacks::error::{Error, Result};
 use crate::stacks::live::Live;
 use crate::stacks::nodes;
 use crate::stacks::objects::pod_of;
-use crate::stacks::prepare::images::Wanted;
 use crate::stacks::scope::Scope;
+use crate::stacks::wanted::Wanted;
 use crate::stdx::crypto::sha256_hex;
 use crate::stdx::encoding::excerpt;
 

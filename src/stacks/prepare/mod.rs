@@ -27,7 +27,7 @@ mod admission;
 mod copy;
 mod directories;
 mod forms;
-pub(super) mod images;
+mod images;
 mod kept_tasks;
 mod new_images;
 mod ports;

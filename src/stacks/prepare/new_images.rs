@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::images::{Wanted, id};
+use super::images::id;
 use super::{Preparation, Prepared};
 use crate::compose::names::label_value;
 use crate::compose::record::{ImageRecord, Record, ServiceRecord};
@@ -19,6 +19,7 @@ use crate::stacks::history::Acceptance;
 use crate::stacks::new_images::plan::{self, Source};
 use crate::stacks::new_images::registries::{Newest, Registries, Round};
 use crate::stacks::objects::{display_name, service_label};
+use crate::stacks::wanted::Wanted;
 
 impl Preparation<'_> {
     pub(super) async fn update(&self, update: &Update) -> Result<Prepared> {

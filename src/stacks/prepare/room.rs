@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use super::Preparation;
 use super::admission::Admitted;
 use super::forms::Adapted;
-use super::images::{NODES_MAX, Wanted};
 use crate::compose::record::Record;
 use crate::model::predicates::{node_affinity_matches, pod_limits, pod_requests};
 use crate::model::stack::images::Pin;
@@ -19,6 +18,7 @@ use crate::stacks::error::{Error, Result};
 use crate::stacks::execute::uids;
 use crate::stacks::nodes;
 use crate::stacks::objects::{kind, stops_first};
+use crate::stacks::wanted::{NODES_MAX, Wanted};
 
 impl Preparation<'_> {
     pub(super) async fn check_room(
