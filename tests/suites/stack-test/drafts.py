@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness.checks import require, run, run_main, step, wait_until
+from harness.checks import CheckFailed, require, run, run_main, step, wait_until
 from harness.web import Response, Server
 
 Json = dict[str, Any]
@@ -279,8 +279,16 @@ def main() -> None:
         "git": check_git,
     }
     admin = user("owner", "cluster-admin")
+
+    # Each part has a stack of its own, so a failure does not affect the others.
+    failed = []
     for part in sys.argv[3:] or parts:
-        parts[part](admin)
+        try:
+            parts[part](admin)
+        except CheckFailed as error:
+            print(f"FAILED: {part}: {error}")
+            failed.append(part)
+    require(not failed, ", ".join(failed))
 
 
 run_main(main)
