@@ -25,7 +25,7 @@ use crate::model::stack::git::{
     Approval, BuildNotes, GitSource, GitState, GitStatus, Login, webhook,
 };
 use crate::model::stack::git_address::Address;
-use crate::model::stack::kind::Stack as StackObject;
+use crate::model::stack::kind::{Outcome, Stack as StackObject};
 use crate::object::meta;
 use crate::stdx::encoding::duration;
 
@@ -403,7 +403,8 @@ async fn print_webhook(stack: &Stack<'_>, object: &StackObject) -> Result<()> {
 
 async fn print_status(stack: &Stack<'_>, object: &StackObject, git: &GitStatus) -> Result<()> {
     let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let deployed = object.status.latest_accepted().and_then(|latest| latest.commit.as_ref());
+    let success = object.status.history.iter().rfind(|own| own.outcome == Outcome::Succeeded);
+    let deployed = success.and_then(|success| success.commit.as_ref());
     let rows = [
         ("Repository:", text(&git.source.url)),
         ("Branch:", git.source.branch.clone()),
