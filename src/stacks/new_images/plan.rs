@@ -12,11 +12,14 @@ use crate::model::stack::images::{Pin, repository_of_build};
 use crate::model::stack::kind::{Outcome, Revision, StackStatus};
 use crate::model::stack::new_images::{ImageCheck, ImageChecks, ImageState, Notice};
 use crate::model::stack::update_window::AutoUpdate;
+use crate::stdx::encoding::excerpt;
 
 /// The status must fit into one object.
 const IMAGES_MAX: usize = 100;
 const TRIED_MAX: usize = 10;
 const NAMED_MAX: usize = 3;
+/// `sha256:` and twelve digits, which tell the notices of one tag apart.
+const SHOWN_DIGEST_BYTES: usize = 19;
 pub(super) const DAY: SignedDuration = SignedDuration::from_hours(24);
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
@@ -218,8 +221,9 @@ pub(super) fn explain(
             && image.notice.as_ref().is_none_or(|notice| notice.id != update.id)
         {
             let services = name_some(image.services.iter());
+            let digest = excerpt::first_bytes(&image.newest, SHOWN_DIGEST_BYTES);
             let text = format!(
-                "a new image of {name} for {services}. {}",
+                "a new image of {name} for {services} ({digest}). {}",
                 outlook.as_deref().unwrap_or("")
             );
             let text = text.trim_end().to_owned();

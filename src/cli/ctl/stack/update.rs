@@ -76,7 +76,8 @@ async fn check(stack: &Stack<'_>, object: &StackObject) -> Result<()> {
     let checks = answered.status.new_images.unwrap_or_default();
 
     print_table(&["IMAGE", "SERVICES", "STATE", "NOTE"], checks.images.iter().map(cells))?;
-    if checks.images.values().any(|image| image.update.is_some()) {
+    let mut updates = checks.images.values().filter_map(|image| image.update.as_ref());
+    if updates.any(|update| update.caution.is_empty()) {
         notice!("`{}` deploys the new images.", command("update", stack.name, stack.namespace));
     }
 
