@@ -41,6 +41,10 @@ const LOG_LINES_MAX: usize = 60;
 const LOG_LINE_CHARS_MAX: usize = 400;
 const CACHE_BYTES_MAX: i64 = 10 << 30;
 
+/// The starts of the lines with which the classic builder advises a setting that no user can change here.
+const DEPRECATION_NOTICE: [&str; 3] =
+    ["DEPRECATED: The legacy builder", "BuildKit is currently disabled", "environment-variable."];
+
 /// The BuildKit of an earlier Docker ignores `--cgroup-parent`, so nothing would limit a build.
 const FIRST_RELEASE_FOR_BUILDKIT: u32 = 23;
 /// On a built image: its namespace. With it, not even a lone `FROM` gives the ID of another image.
@@ -350,7 +354,10 @@ impl<'a> Job<'a> {
 
     /// The message quotes nothing of the log, which may have secrets.
     fn explain(&self, log: &str) -> Failure {
-        let lines = Vec::from_iter(log.lines().filter(|line| !line.trim().is_empty()));
+        let is_noise = |line: &str| {
+            line.is_empty() || DEPRECATION_NOTICE.iter().any(|start| line.starts_with(start))
+        };
+        let lines = Vec::from_iter(log.lines().filter(|line| !is_noise(line.trim())));
         let last = &lines[lines.len().saturating_sub(LOG_LINES_MAX)..];
         let log =
             Vec::from_iter(last.iter().map(|line| one_line(line, LOG_LINE_CHARS_MAX))).join("\n");

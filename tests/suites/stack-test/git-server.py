@@ -46,7 +46,8 @@ class Handler(BaseHTTPRequestHandler):
             "CONTENT_TYPE": self.headers.get("Content-Type", ""),
         }
         request = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        output = subprocess.run(["git", "http-backend"], input=request, env=environment, capture_output=True)
+        command = ["git", "http-backend"]
+        output = subprocess.run(command, input=request, env=environment, capture_output=True, check=False)
 
         head, _, body = output.stdout.partition(b"\r\n\r\n")
         headers = head.decode().split("\r\n")
