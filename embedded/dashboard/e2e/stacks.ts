@@ -73,9 +73,8 @@ function commit(subject: string, file: string): void {
   const identity = ["-c", "user.name=Robin", "-c", "user.email=robin@example.com"];
   const git = (...words: string[]) => execFileSync("git", [...identity, ...words], { cwd });
 
-  mkdirSync(cwd, { recursive: true });
+  if (mkdirSync(cwd, { recursive: true })) git("init", "--quiet", "--initial-branch=main");
   writeFileSync(`${cwd}/compose.yaml`, file);
-  git("init", "--quiet", "--initial-branch=main");
   git("add", ".");
   git("commit", "--quiet", "--message", subject);
 }
@@ -90,7 +89,9 @@ async function browseAsViewer(page: Page, password: string): Promise<void> {
     await openTab(page, tab);
     await page.getByText(text).first().waitFor();
     const actions = /Edit|Update|Check now|Roll back|Restore|Stop|Delete/;
-    assert.equal(await page.locator("main .button").getByText(actions).count(), 0);
+    for (const role of ["button", "link"] as const) {
+      assert.equal(await page.getByRole("main").getByRole(role, { name: actions }).count(), 0);
+    }
     assert.ok(!(await page.content()).includes(password));
   }
 

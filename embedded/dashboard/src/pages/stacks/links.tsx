@@ -38,8 +38,9 @@ export function NewApplicationLink() {
 export function EditLink({ stack, part }: { stack: Stack; part: "all" | "variables" }) {
   if (!useMayChange(stack)) return null;
 
+  const query = part === "all" ? "" : `?part=${part}`;
   return (
-    <Link className="button edit-link" to={`${stackPath(stack)}/edit`}>
+    <Link className="button edit-link" to={`${stackPath(stack)}/edit${query}`}>
       <Pencil size={15} />
       {linkText[part]}
     </Link>

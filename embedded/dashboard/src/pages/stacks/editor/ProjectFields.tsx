@@ -108,7 +108,7 @@ export function RepositoryFields({ form, source, change }: SectionProps) {
         </div>
         <TextField
           label={m.token}
-          hint={source ? m.keepsToken : m.tokenHint}
+          hint={source?.git ? m.keepsToken : m.tokenHint}
           type="password"
           autoComplete="new-password"
           value={git.token ?? ""}

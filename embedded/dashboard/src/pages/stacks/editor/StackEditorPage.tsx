@@ -6,7 +6,7 @@ import { defineMessages } from "@/i18n";
 import { reviewText } from "@/objects/editor/Review";
 import { common } from "@/objects/names";
 import { findStack, useStacks } from "@/objects/stacks";
-import { Link, navigate, useNamespace } from "@/router";
+import { Link, navigate, useNamespace, useParam } from "@/router";
 import {
   Async,
   Button,
@@ -114,7 +114,7 @@ function Consents({ form, change, messages }: SectionProps & { messages: string[
   ));
 }
 
-/** The state of a request would be out of sight below a long form. */
+/** The variables and the state of a request would be out of sight below a long file. */
 function scrollIntoView(element: HTMLElement | null): void {
   element?.scrollIntoView({ block: "center" });
 }
@@ -132,6 +132,7 @@ function StackEditor({ namespace, name, source, reloadSource }: EditorProps) {
   const [form = {}, setForm] = useDraft<Form>();
   const [isReviewing, setReviewing] = useState(false);
   const element = useRef<HTMLFormElement>(null);
+  const [part] = useParam("part");
   const rebasing = useOperation();
   const change = (fields: Form) => setForm({ base: source?.base, ...form, ...fields });
   const section = { form, source, change };
@@ -178,7 +179,7 @@ function StackEditor({ namespace, name, source, reloadSource }: EditorProps) {
               onSave={() => element.current?.requestSubmit()}
             />
           )}
-          <div className="grid">
+          <div className="grid" ref={part === "variables" ? scrollIntoView : undefined}>
             <VariableFields {...section} described={live.preview?.variables} />
             <SiteFields {...section} preview={live.preview} namespace={namespace} />
           </div>
