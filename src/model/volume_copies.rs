@@ -196,6 +196,14 @@ pub(crate) struct Keep {
     pub is_only_copy: bool,
 }
 
+impl Keep {
+    /// Returns when the time of data that is retained `now` is up.
+    pub(crate) fn expiry(&self, now: Timestamp) -> Option<Timestamp> {
+        let lifetime = self.seconds.map(std::time::Duration::from_secs);
+        lifetime.map(|lifetime| now.checked_add(lifetime).unwrap_or(Timestamp::MAX))
+    }
+}
+
 /// Why data went out of use and became retained data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum KeepReason {

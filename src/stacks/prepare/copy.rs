@@ -30,7 +30,7 @@ use crate::object::annotations::STACK_LABEL;
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::history::Acceptance;
-use crate::stacks::objects::{pod_of, service_label};
+use crate::stacks::objects::{WORKLOADS, pod_of, service_label};
 use crate::stacks::{data, nodes, undo};
 
 /// How long a copy may wait behind other operations before the update goes on without it.
@@ -143,11 +143,36 @@ impl Preparation<'_> {
         Ok(choice)
     }
 
+    /// Fails if others have begun to use some of the data since it was saved. Without that part, the rest
+    /// would belong to no revision.
+    pub(super) async fn check_still_own(&self, saved: &SavedData) -> Result<()> {
+        let scope = self.scope();
+        let mut claims: Vec<PersistentVolumeClaim> =
+            scope.list_of(&scope.namespace, &ListOptions::default()).await?;
+        claims.retain(|claim| saved.backups.contains_key(claim.name()));
+
+        let others = self.read_others(&claims).await?;
+        for claim in &claims {
+            if let Some(reason) = others.obstacle(claim, &scope.name) {
+                return Err(Error::Refused(format!(
+                    "cannot set {} back, because {reason} now; end that use, or roll back without \
+                     the data\nnothing was changed",
+                    claims::describe(claim)
+                )));
+            }
+        }
+        Ok(())
+    }
+
     async fn read_others(&self, claims: &[PersistentVolumeClaim]) -> Result<Others> {
         let scope = self.scope();
         let label_selector = format!("{STACK_LABEL}!={}", scope.name);
+        let workloads =
+            scope.select(&WORKLOADS, &format!("{STACK_LABEL},{label_selector}")).await?;
+        let mut others =
+            Others { templates: workloads.iter().map(pod_of).collect(), ..Others::default() };
+
         let options = ListOptions { label_selector, ..ListOptions::default() };
-        let mut others = Others::default();
         others.pods.extend(scope.list_of::<Pod>(&scope.namespace, &options).await?);
         if claims.iter().all(|claim| host_path_of(claim).is_none()) {
             return Ok(others);
@@ -266,6 +291,8 @@ fn written_exports(workload: &Value) -> Vec<String> {
 struct Others {
     /// The other pods of the namespace.
     pods: Vec<Pod>,
+    /// The pods that the namespace's other stacks ask for. A scheduled service has none between its runs.
+    templates: Vec<Pod>,
     /// The PVCs of all other stacks.
     claims: Vec<PersistentVolumeClaim>,
     /// The stack's own project, before and after the update.
@@ -283,8 +310,10 @@ impl Others {
                 let source = volume.persistent_volume_claim.as_ref();
                 source.is_some_and(|source| source.claim_name == claim.name())
             });
+            let mut written = self.templates.iter().flat_map(written_data);
+            let is_used = is_mounted || written.any(|data| data == Path::new(claim.name()));
             let is_foreign = claim.label(STACK_LABEL).is_some_and(|owner| owner != stack);
-            return (is_mounted || is_foreign).then_some("it is shared with others");
+            return (is_used || is_foreign).then_some("it is shared with others");
         };
 
         if self.projects.iter().any(|project| project.source.is_in(path)) {

@@ -66,6 +66,9 @@ impl Preparation<'_> {
             return Ok(None);
         };
 
+        if let Some(saved) = saved {
+            self.check_still_own(saved).await?;
+        }
         self.restore_images(record).await?;
         notes.extend(self.restore_data(restore, saved).await?);
         Ok(Some(restore.description.clone()))

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use jiff::Timestamp;
 use tokio::sync::mpsc;
 
 use super::call::Call;
@@ -16,7 +17,7 @@ use super::readers::Reader;
 use super::reading::{self, Purpose};
 use super::store::{self, DATA, Pinned, RECORD, SlotRecord, Store};
 use super::{slots, space};
-use crate::model::volume_copies::{KeepReason, RetainedData, Slot};
+use crate::model::volume_copies::{Keep, KeepReason, RetainedData, Slot};
 use crate::model::volume_operations::CHECKPOINT_LIFETIME;
 use crate::runtime::Kubelet;
 use crate::runtime::volumes::system::run_on_blocking_thread;
@@ -213,11 +214,25 @@ pub(super) async fn make_room(
     run_on_blocking_thread(|| Ok(rustix::fs::syncfs(File::open(storage)?)?)).await
 }
 
-/// Discards the checkpoints of a volume whose owner has asked for its erasure.
-pub(super) fn discard_all(store: &Store, handle: &str) -> Result<()> {
+/// Makes sure that the checkpoints of a removed volume do not outlast its data, which stays as `keep` says.
+pub(super) fn end_with_volume(
+    store: &Store,
+    handle: &str,
+    keep: Option<&Keep>,
+    now: Timestamp,
+) -> Result<()> {
     let volume = Origin { handle: handle.to_owned(), ..Origin::default() };
-    let copies = predecessors(store, &[volume], &[])?;
-    copies.iter().try_for_each(|copy| store.discard_retained(copy, "its volume is erased"))
+    for copy in predecessors(store, &[volume], &[])? {
+        match keep {
+            None => store.discard_retained(&copy, "its volume is erased")?,
+            Some(keep) if keep.reason == KeepReason::Deleted => {
+                let expires = keep.expiry(now).into_iter().chain(copy.expires).min();
+                store.rewrite(&RetainedData { expires, ..copy })?;
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Returns the checkpoints of these volumes that may give way, oldest first.

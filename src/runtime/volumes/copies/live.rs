@@ -183,9 +183,7 @@ pub(in crate::runtime::volumes) async fn remove(
         if keep.is_none() && !store.is_pinned(&incoming) {
             store.discard(&incoming)?;
         }
-        if keep.is_none() {
-            checkpoints::discard_all(store, &handle)?;
-        }
+        checkpoints::end_with_volume(store, &handle, keep.as_ref(), now)?;
         description::forget(store, &handle)
     });
     kept.await?;

@@ -18,7 +18,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
@@ -26,6 +25,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::model::stack::staging::COPY_OF_STACK;
 use crate::model::volume_copies::{Keep, RetainedData, Slot};
 use crate::runtime::volumes::host;
 use crate::runtime::volumes::system::{remove_file, run_on_blocking_thread};
@@ -82,16 +82,16 @@ impl Provenance {
             origin.annotations = stored.annotations;
         }
 
-        let lifetime = keep.seconds.map(Duration::from_secs);
-        let expires = lifetime.map(|lifetime| now.checked_add(lifetime).unwrap_or(Timestamp::MAX));
+        // Otherwise each refresh of a staging copy would block the room for all its data for a week.
+        let is_only_copy = keep.is_only_copy && !origin.annotations.contains_key(COPY_OF_STACK);
         RetainedData {
             id: String::new(),
             origin,
             reason: keep.reason,
             time: now,
-            expires,
+            expires: keep.expiry(now),
             copied: self.copied,
-            is_only_copy: keep.is_only_copy,
+            is_only_copy,
             token: None,
             bytes: None,
         }
@@ -208,14 +208,18 @@ impl Store {
         let copy =
             copy.with_context(|| format!("the node no longer has the retained data {id}"))?;
 
-        write_record(&self.retained_dir(id).join(RECORD), &RetainedData { expires: None, ..copy })
+        self.rewrite(&RetainedData { expires: None, ..copy })
     }
 
     /// Records the disk space of retained data, if the node still has it.
     pub(super) fn record_size(&self, id: &str, bytes: u64) -> Result<()> {
         let Some(copy) = self.kept()?.into_iter().find(|copy| copy.id == id) else { return Ok(()) };
-        let copy = RetainedData { bytes: Some(bytes), ..copy };
-        write_record(&self.retained_dir(id).join(RECORD), &copy)
+        self.rewrite(&RetainedData { bytes: Some(bytes), ..copy })
+    }
+
+    /// Replaces the record of retained data.
+    pub(super) fn rewrite(&self, copy: &RetainedData) -> Result<()> {
+        write_record(&self.retained_dir(&copy.id).join(RECORD), copy)
     }
 
     /// Records retained data under a new ID, and returns the path to which `data` is to be renamed.

@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use super::promotion::{self, Promotion};
 use super::store::{DATA, Provenance, RECORD, Store};
 use super::upkeep::{self, NAMESPACE_COPIES_MAX, NODE_COPIES_MAX};
-use super::{description, inventory};
+use super::{checkpoints, description, inventory};
+use crate::model::stack::staging::COPY_OF_STACK;
 use crate::model::volume_copies::{Keep, KeepReason, RetainedData};
 use crate::volume_worker::job::Origin;
 use crate::volume_worker::lineage::Lineage;
@@ -231,4 +232,43 @@ fn a_namespace_with_many_copies_pushes_out_only_its_own() {
     let modest = (1..NODE_COPIES_MAX).flat_map(|namespace| copies_of(namespace, 1));
     let full_node = modest.chain(copies_of(0, 3));
     assert_eq!(upkeep::surplus(full_node.collect()), Vec::from_iter(copies_of(0, 2)));
+}
+
+#[test]
+fn a_checkpoint_does_not_outlast_the_data_of_its_deleted_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path().to_owned());
+    let checkpoint = RetainedData {
+        copied: Some(at(0)),
+        token: Some("t".to_owned()),
+        ..kept(KeepReason::Standby, Some(700), 0)
+    };
+    fill(&store.prepare_retained(dir.path(), checkpoint).unwrap(), "private");
+
+    for (reason, seconds, expected) in [
+        (KeepReason::Moved, 10, 700),
+        (KeepReason::Deleted, 700, 700),
+        (KeepReason::Deleted, 10, 110),
+    ] {
+        let seconds = Some(seconds);
+        let keep = Keep { origin: Origin::default(), reason, seconds, is_only_copy: false };
+        checkpoints::end_with_volume(&store, "", Some(&keep), at(100)).unwrap();
+        assert_eq!(store.kept().unwrap()[0].expires, Some(at(expected)));
+    }
+
+    checkpoints::end_with_volume(&store, "", None, at(100)).unwrap();
+    assert!(store.kept().unwrap().is_empty());
+}
+
+#[test]
+fn the_deleted_data_of_a_staging_copy_gives_way_although_it_has_no_backup() {
+    let reason = KeepReason::Deleted;
+    let keep = Keep { origin: Origin::default(), reason, seconds: Some(700), is_only_copy: true };
+
+    for (key, expected) in [("other", false), (COPY_OF_STACK, true)] {
+        let annotations = [(key.to_owned(), "{}".to_owned())].into();
+        let origin = Some(Origin { annotations, ..Origin::default() });
+        let retained = Provenance { origin, copied: None }.into_retained(&keep, at(0));
+        assert_eq!(retained.gives_way(), expected);
+    }
 }
