@@ -283,6 +283,9 @@ pub(crate) struct OperationStatus {
     /// For a checkpoint: whether its point in time is fixed, so that pods may change the data again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub captured: bool,
+    /// For a clone: whether the API server has checked its creator's rights in the source namespace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub source_checked: bool,
     /// For a clone: the new PVCs whose original is a single file of its host. Each has that file under the
     /// name [`crate::volume_worker::job::SINGLE_FILE`].
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -222,6 +222,14 @@ impl Strategy for Version {
         if self.has_author {
             stack::record_submission(write, object, 1);
         }
+
+        // The plugin `VolumeCloneAccess` judges this request. A master of release 0.4.0 lacks that plugin,
+        // and stores no status at a creation, so nobody can forge the mark there.
+        let is_operation =
+            self.gvk.group == "storage.clusterd.io" && self.gvk.kind == "VolumeOperation";
+        if is_operation && object["spec"]["sourceNamespace"].is_string() {
+            meta::set(object, &["status", "sourceChecked"], true);
+        }
     }
 
     fn prepare_update(&self, write: &Write<'_>, new: &mut Value, old: &Value) {

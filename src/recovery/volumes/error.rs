@@ -73,6 +73,8 @@ pub(super) enum Error {
     ClaimExists(String),
     #[error("PVC {0:?} already has a volume: delete it, or give the clone another name")]
     CloneExists(String),
+    #[error("a master of an earlier release has accepted this clone: upgrade all masters")]
+    CloneUnchecked,
     #[error("PVC {0:?} got no volume: see its events")]
     NotProvisioned(String),
     #[error("PVC {0:?} is deleted with its pod, so its data cannot be replaced or moved")]

@@ -36,6 +36,10 @@ struct Batch<'a> {
 }
 
 pub(super) async fn clone_volumes(run: &Run) -> Result<String> {
+    if !run.status().source_checked {
+        return Err(Error::CloneUnchecked);
+    }
+
     let state = &run.state;
     run.step("measuring the data".to_owned());
     let claims = run.keys(&Vec::from_iter(run.spec().sources.keys().cloned()));
