@@ -55,7 +55,10 @@ impl StackStatus {
 
         let others = self.history.iter().rev();
         let mut others = others.filter(|own| own.data.as_ref().is_some_and(|data| !data.is_gone));
+        let latest = self.history.last().filter(|latest| latest.record.is_some());
+        let follows_restore = number.is_none() && latest.is_some_and(|latest| latest.restores_data);
         let advice = match others.next() {
+            _ if follows_restore => "`ctl stack restore --undo` undoes a restore".to_owned(),
             Some(other) => format!("--to {} takes the newest revision that has one", other.number),
             None => "roll back without the data, or see `ctl stack restore`".to_owned(),
         };
@@ -69,5 +72,24 @@ impl Rollout {
         let mut asking = self.undone_by.iter().filter_map(|name| self.services.get(name));
         self.outcome == Outcome::Failed
             && asking.any(|progress| matches!(progress.phase, Phase::Failed | Phase::Skipped))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stack::kind::Revision;
+
+    #[test]
+    fn after_a_restore_the_advice_does_not_lead_to_older_data() {
+        let accepted = Revision { record: Some(Default::default()), ..Revision::default() };
+        let history = vec![
+            Revision { number: 1, data: Some(SavedData::default()), ..accepted.clone() },
+            Revision { number: 2, restores_data: true, ..accepted },
+        ];
+        let status = StackStatus { history, ..StackStatus::default() };
+
+        assert!(status.saved_data(None).unwrap_err().advice.contains("--undo"));
+        assert!(status.saved_data(Some(2)).unwrap_err().advice.contains("--to 1"));
     }
 }
