@@ -43,6 +43,9 @@ pub(crate) struct PrivateData {
     /// With this and `proxy_files`, `stack env` loads the project again.
     pub source: Source,
     pub proxy_files: ProxyFiles,
+    /// What loading a commit has warned of. No client has seen that, so the deployment reports it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl PrivateData {

@@ -210,6 +210,10 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
         Some(latest) if latest.outcome == Outcome::Succeeded && revision.changes.is_empty() => {
             latest.record = revision.record;
             latest.private_data = revision.private_data;
+            // The stack may have begun or ceased to follow Git.
+            if latest.commit.is_none() || revision.commit.is_none() {
+                latest.commit = revision.commit;
+            }
             rollout.revision = latest.number;
             rollout.is_repeat = true;
         }

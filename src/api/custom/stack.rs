@@ -111,7 +111,9 @@ pub(super) fn check_against_git(new: &Value, old: Option<&Value>) -> Option<Fiel
 
     let request = &spec["git"];
     let followed = &old["status"]["git"];
-    let is_local = spec["project"].is_object() && spec["commit"].is_null();
+    // The revision whose variables are changed may be from before the stack followed Git.
+    let is_local =
+        spec["project"].is_object() && spec["commit"].is_null() && spec["variablesOnly"] != true;
     let has_others =
         ["project", "rollback", "operation", "update"].iter().any(|key| !spec[key].is_null());
     let ends = request["unfollow"] == true;

@@ -45,6 +45,17 @@ const FILE_ENDINGS: [&str; 24] = [
     "Caddyfile",
 ];
 
+/// Returns the name of the volume for a path from the project's directory.
+fn volume_name(relative: &str) -> String {
+    let plain = relative.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    format!("{VOLUME_PREFIX}{}", plain.to_ascii_lowercase())
+}
+
+/// Whether an absolute path would become this volume, if the project were in a directory above it.
+pub(crate) fn may_stand_for(volume: &str, path: &str) -> bool {
+    path.match_indices('/').any(|(index, _)| volume_name(&path[index + 1..]) == volume)
+}
+
 /// A relative bind mount.
 struct Bind<'a> {
     /// The key, as in `services.web.volumes[0]`.
@@ -133,8 +144,7 @@ fn make_volumes(binds: Vec<Bind<'_>>, reader: &mut Reader) -> Result<BTreeMap<St
             return Err(node.error(&key, text));
         }
 
-        let plain = relative.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-        let name = format!("{VOLUME_PREFIX}{}", plain.to_ascii_lowercase());
+        let name = volume_name(&relative);
         if paths.insert(name.clone(), top.clone()).is_some_and(|other| other != top) {
             let text = format!("another path becomes the volume {name} too; rename one of them");
             return Err(node.error(&key, &text));

@@ -89,6 +89,8 @@ pub(crate) struct Load {
     pub spec: StackSpec,
     /// The `Source::variables` of the latest revision, or null.
     pub variables: Value,
+    /// Whether `variables` come from a user's own files, so that the repository must not replace one.
+    pub has_local_variables: bool,
     /// The variables that users have set or removed. They take precedence over the repository's files.
     pub edits: BTreeMap<String, Option<String>>,
 }
@@ -104,7 +106,6 @@ pub(crate) struct Loaded {
     pub subject: String,
     /// The variables that the project uses without a default, and that have no value.
     pub missing_variables: BTreeSet<String>,
-    pub warnings: Vec<String>,
     /// A digest of the repository's files that the project has read or mounts. It depends on no variable's
     /// value. A commit changes the project if this or the name of a built image changes.
     pub digest: String,

@@ -11,9 +11,10 @@ use super::{passing, refused};
 use crate::compose::assembly::{self, ProjectFiles, Settings, Submission};
 use crate::compose::project::model::Project;
 use crate::compose::project::normalize::clean;
-use crate::compose::project::stored::{Disk, Variables};
+use crate::compose::project::stored::{Disk, Edits, Variables, describes_machine};
 use crate::compose::project::{self, Options, references};
 use crate::compose::routes::Request;
+use crate::compose::routes::proxy::Refusal;
 use crate::model::confinement::is_confined;
 use crate::model::stack::git_calls::{Failure, Load, Loaded, Reply};
 use crate::model::stack_variables::is_harmless;
@@ -92,18 +93,39 @@ fn variables_without_value(
     found.into_keys().collect()
 }
 
-/// Adds the commit's subject, and takes the variables' values out of the message, which viewers can read.
-fn finish_failure(checkout: &Checkout, request: &Load, mut failure: Failure) -> Failure {
+/// Takes the variables' values out of a text that viewers can read.
+fn hide_values(request: &Load, mut text: String) -> String {
     let stored = stored_variables(request).unwrap_or_default();
     let edited =
         request.edits.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)));
 
     for (name, value) in edited.chain(stored.all()) {
         if value.len() >= HIDDEN_BYTES_MIN && !is_harmless(name, value) {
-            failure.message = failure.message.replace(value, &format!("${{{name}}}"));
+            text = text.replace(value, &format!("${{{name}}}"));
         }
     }
-    Failure { subject: checkout.subject.clone(), ..failure }
+    text
+}
+
+/// Adds the commit's subject, and hides the variables' values.
+fn finish_failure(checkout: &Checkout, request: &Load, failure: Failure) -> Failure {
+    let message = hide_values(request, failure.message);
+    Failure { subject: checkout.subject.clone(), message, ..failure }
+}
+
+/// Fails if the repository would replace values that a user has deployed from other files. A committed
+/// `.env` often has only examples, such as a password `changeme`.
+fn check_replaced(request: &Load, replaced: &Edits) -> Reply<()> {
+    let mut names = Vec::from_iter(replaced.keys().map(String::as_str));
+    names.retain(|name| !request.edits.contains_key(*name) && !describes_machine(name));
+    if names.is_empty() || !request.has_local_variables {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "the repository would replace the stack's value of {}; give the values that you want with \
+         `stack deploy --git URL --env-file FILE`, or with `stack env`",
+        names.join(", ")
+    )))
 }
 
 /// Returns the digest of the inputs of each service's build. Fails if a node would refuse one of the builds.
@@ -146,7 +168,8 @@ pub(super) fn submission(checkout: &Checkout, request: &Load) -> Reply<Loaded> {
 }
 
 fn assemble(checkout: &Checkout, request: &Load) -> Reply<Loaded> {
-    let assembly::Loaded { mut project, source, .. } = load(checkout, request)?;
+    let assembly::Loaded { mut project, source, replaced } = load(checkout, request)?;
+    check_replaced(request, &replaced)?;
 
     let sites = request.spec.sites.iter().map(|site| site.parse().map_err(refused));
     let routes = Request {
@@ -156,8 +179,12 @@ fn assemble(checkout: &Checkout, request: &Load) -> Reply<Loaded> {
         are_routes_public: request.public_routes,
     };
     let settings = Settings { spec: request.spec.clone(), routes: &routes, deployed: &[] };
-    let Submission { spec, data, warnings } =
+    let Submission { spec, mut data, warnings } =
         assembly::assemble(&mut project, source, checkout, settings).map_err(refused)?;
+
+    let refusals = data.proxy.iter().flat_map(|proxy| &proxy.refusals).map(Refusal::describe);
+    let warnings = project.warnings().into_iter().chain(warnings).chain(refusals);
+    data.warnings = warnings.map(|warning| hide_values(request, warning)).collect();
 
     // The files of the builds are read only afterwards. They count through the images that they give.
     let digest = checkout.digest_of_files_read();
@@ -167,7 +194,6 @@ fn assemble(checkout: &Checkout, request: &Load) -> Reply<Loaded> {
         spec,
         data: serde_json::to_value(data).map_err(refused)?,
         subject: checkout.subject.clone(),
-        warnings: [project.warnings(), warnings].concat(),
         missing_variables: project.missing_variables,
         digest,
         builds,

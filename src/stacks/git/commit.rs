@@ -16,7 +16,7 @@ use crate::model::stack::git::{
 };
 use crate::model::stack::git_calls::{Build, Built, Call, Failure, Load, Loaded, Reply};
 use crate::model::stack::images::familiar_name;
-use crate::model::stack::kind::{Stack, StackSpec};
+use crate::model::stack::kind::{Revision, Stack, StackSpec};
 use crate::model::stack::parts::{Parts, PartsError};
 use crate::model::stack::requests::{RequestError, Requests};
 use crate::object::annotations::STACK_LABEL;
@@ -144,6 +144,10 @@ impl Follower {
             true => source.not_from_files(),
             false => source.variables.clone(),
         };
+        let has_commit = |own: &Revision| own.commit.is_some() && own.record.is_some();
+        let has_local_variables =
+            !source.is_detached() && !stack.status.history.iter().any(has_commit);
+
         let git = git_of(stack);
         let mut edits = source.edits;
         for parts in &git.variables {
@@ -169,6 +173,7 @@ impl Follower {
                 ..StackSpec::default()
             },
             variables: json!(variables),
+            has_local_variables,
             edits,
         })
     }

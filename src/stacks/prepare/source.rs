@@ -66,13 +66,15 @@ impl Preparation<'_> {
 
     pub(super) async fn render_submitted(
         &self,
-        submitted: Submitted,
+        mut submitted: Submitted,
         latest: Option<&Record>,
     ) -> Result<Prepared> {
         // A Secret that somebody has deleted returns under its name, so that its pods need no restart.
         let mut secrets = self.author.list(SECRET).await?;
         secrets.extend(latest.into_iter().flat_map(secrets_of));
         let spec = &submitted.spec.clone();
+        let is_detached = submitted.data.source.is_detached();
+        let mut warnings = std::mem::take(&mut submitted.data.warnings);
         let mut draft = self.draft(submitted, secrets).await?;
         self.find_ports(&mut draft).await;
 
@@ -85,7 +87,8 @@ impl Preparation<'_> {
                 .for_each(|own| draft.inherit(own, &chosen));
         }
 
-        let mut found = Acceptance { warnings: draft.project.warnings(), ..Acceptance::default() };
+        warnings.extend(draft.project.warnings());
+        let mut found = Acceptance { warnings, ..Acceptance::default() };
         let services = std::mem::take(&mut draft.declared_services);
         let declared = std::mem::take(&mut draft.declared_volumes);
         let names = draft.project.volumes.values().filter_map(|volume| volume.name.clone());
@@ -97,7 +100,7 @@ impl Preparation<'_> {
         }
         record.keep_filters_of_user(&self.scope().select(&[POLICY], "").await?);
         self.check_renamed_volumes(&record, &declared)?;
-        self.check_project_directories(&record)?;
+        self.check_project_directories(&record, is_detached)?;
         if record.copy.is_none() {
             self.check_shared_names(&record, &names).await?;
         }

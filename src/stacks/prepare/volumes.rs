@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Preparation;
 use crate::compose::names::object_name;
+use crate::compose::project::detached::VOLUME_PREFIX;
 use crate::compose::record::Record;
 use crate::model::stack::claims::{VOLUME_NAME, is_implied};
 use crate::model::stack::staging::COPY_OF_STACK;
@@ -127,9 +128,14 @@ impl Preparation<'_> {
 
 fn left_behind(service: &str, path: &str, new: &str, former: &Value) -> Error {
     let name = meta::name(former);
+    // A relative bind mount cannot have a `name`.
+    let advice = match new.starts_with(VOLUME_PREFIX) {
+        true => format!("mount a named volume with `name: {name}` there"),
+        false => format!("give the volume `name: {name}`"),
+    };
     Error::Refused(format!(
-        "{service} would get the new, empty PVC {new} at {path}, and leave the PVC {name} behind; give \
-         the volume `name: {name}` to keep its data, or pass --new-volumes to start empty"
+        "{service} would get the new, empty PVC {new} at {path}, and leave the PVC {name} behind; \
+         {advice} to keep its data, or pass --new-volumes to start empty"
     ))
 }
 

@@ -170,6 +170,9 @@ impl Deploy {
 
         let mut change = self.git.change(stack, &self.project).await?;
         change.new_volumes = self.options.new_volumes;
+        if !change.new_volumes {
+            Leftovers::check_none_by_name(stack).await?;
+        }
         if change.follow.as_ref().is_some_and(|source| source.proxy_routes) {
             definitions::install(global, session).await?;
         }

@@ -17,7 +17,6 @@ use crate::compose::convert::convert;
 use crate::compose::project::model::Project;
 use crate::compose::project::stored::{Edits, Source, Variables};
 use crate::compose::project::{self, Options};
-use crate::compose::routes::proxy::Refusal;
 use crate::compose::routes::{HostFlag, Request, Routes, parse_host_name};
 use crate::compose::submission::{DEFAULT_VOLUME_SIZE, Draft, start_timeout};
 use crate::model::stack::git::GitSource;
@@ -220,7 +219,6 @@ fn selinux_warning(project: &Project) -> Option<String> {
 /// This comes after the progress of a deployment, where the user looks for the sites.
 pub(super) fn report_refused_routes(routes: &Routes) {
     for refusal in routes.proxy.iter().flat_map(|proxy| &proxy.refusals) {
-        let Refusal { service, router, reason, .. } = refusal;
-        notice!("Warning: {service}: the route {router} is not published, because {reason}");
+        notice!("Warning: {}", refusal.describe());
     }
 }

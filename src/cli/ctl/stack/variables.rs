@@ -230,7 +230,8 @@ impl Env {
             return self.print(&read_data(stack, &object).await?.source);
         }
 
-        if object.status.git.as_ref().is_some_and(|git| git.takes_variables()) {
+        let is_first = object.status.latest_accepted().is_none();
+        if object.status.git.as_ref().is_some_and(|git| is_first || git.takes_variables()) {
             let request = git::Request { stack, waiting: &self.waiting, approves: false };
             return request.run(object, Change { variables: edits, ..Change::default() }).await;
         }

@@ -94,6 +94,13 @@ pub(crate) struct Refusal {
     is_restricted: bool,
 }
 
+impl Refusal {
+    pub(crate) fn describe(&self) -> String {
+        let Self { service, router, reason, .. } = self;
+        format!("{service}: the route {router} is not published, because {reason}")
+    }
+}
+
 /// What replaces a reverse proxy.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

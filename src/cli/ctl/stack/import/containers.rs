@@ -13,7 +13,7 @@ use super::docker::docker;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::stack::objects::POLL_INTERVAL;
 
-const PROJECT: &str = "com.docker.compose.project";
+pub(super) const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const NUMBER: &str = "com.docker.compose.container-number";
 const ONE_OFF: &str = "com.docker.compose.oneoff";

@@ -8,10 +8,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::json;
 
-use super::containers::{Container, Containers};
+use super::containers::{Container, Containers, PROJECT};
 use super::docker::{Volume, docker};
 use super::{Destination, IMPORTED_FROM, Part, is_unfinished};
-use crate::cli::ctl::stack::objects::Stack;
+use crate::cli::ctl::stack::objects::{self, Stack, empty_if_unreadable};
+use crate::cli::ctl::stack::{STACK_LABEL, local_node};
 use crate::cli::ctl::volumes::objects::list;
 use crate::compose::names::{external_name, label_value, object_name};
 use crate::compose::project::model::{Project, Service};
@@ -216,6 +217,41 @@ impl Leftovers {
             "Docker has data of this project:\n  {}\nRun this command as root with --import, which stops the \
              containers and copies their volumes, or pass --new-volumes to leave them alone and start empty",
             lines.join("\n  ")
+        );
+        Ok(())
+    }
+
+    /// Like [`Self::check_none`] for a new stack from Git, of whose project only the name is known here.
+    pub(in crate::cli::ctl::stack) async fn check_none_by_name(stack: &Stack<'_>) -> Result<()> {
+        let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
+        let is_first = stack.find().await?.is_none_or(|own| own.status.latest_accepted().is_none());
+        if !is_first || local_node::find(&nodes).is_none() {
+            return Ok(());
+        }
+
+        // A user who cannot reach Docker has not run the project with it.
+        let filter = format!("--filter=label={PROJECT}={}", stack.name);
+        let volumes = docker(&["volume", "ls", "--quiet", &filter]).await.unwrap_or_default();
+        let containers = Containers::find([stack.name; 2]).await.unwrap_or_default();
+
+        let mut lines =
+            BTreeSet::from_iter(volumes.lines().map(|name| format!("the volume {name}")));
+        for mount in containers.all.iter().flat_map(|container| &container.mounts) {
+            if let Some(name) = &mount.name {
+                lines.insert(format!("the volume {name}"));
+            } else if mount.is_writable && may_hold_data(&mount.source) {
+                lines.insert(mount.source.display().to_string());
+            }
+        }
+
+        // An import leaves Docker's volumes in place, and `stack rm` the imported PVCs.
+        let is_own = |claim: &PersistentVolumeClaim| claim.label(STACK_LABEL) == Some(stack.name);
+        ensure!(
+            lines.is_empty() || present_claims(stack).await?.values().any(is_own),
+            "Docker has data of this project:\n  {}\nFirst run `{} --import` as root in the \
+             project's folder, or pass --new-volumes to leave the data alone and start empty",
+            Vec::from_iter(lines).join("\n  "),
+            command("deploy", stack.name, stack.namespace)
         );
         Ok(())
     }
