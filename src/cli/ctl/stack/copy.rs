@@ -94,11 +94,14 @@ async fn check_name_is_free(stack: &Stack<'_>) -> Result<()> {
         }
     };
 
+    // With the two names swapped, this is the original, which nobody must be told to delete.
+    let advice = match object.is_some_and(|object| object.status.copy.is_some()) {
+        true => format!("delete that copy with `{} --volumes`", command("rm", name, namespace)),
+        false => "choose another name".to_owned(),
+    };
     ensure!(
         is_free,
-        "the stack {name} or its data exists already, and a copy replaces nothing; choose another \
-         name, or delete the stack and its data with `{} --volumes`",
-        command("rm", name, namespace)
+        "the stack {name} or its data exists already, and a copy replaces nothing; {advice}"
     );
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Source, find_original, refuse};
+use super::{Source, find_original, name_is_taken, refuse};
 use crate::client::{Propagation, Target, WriteOptions};
 use crate::compose::names::{label_value, object_name};
 use crate::compose::record::Record;
@@ -65,7 +65,7 @@ impl Preparation<'_> {
         for claim in self.claims.iter().filter(|claim| !self.has_made(claim)) {
             let name = meta::name(claim);
             if wanted.contains(first_name(name)) || label(claim, STACK_LABEL) == self.scope().name {
-                return Err(self.name_is_taken(&format!("the PVC {name}")));
+                return Err(name_is_taken(&format!("the PVC {name}")));
             }
         }
         self.discard_all_but(&self.attempt(source)).await

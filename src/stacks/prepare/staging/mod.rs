@@ -48,6 +48,12 @@ fn refuse<T>(text: String) -> Result<T> {
     Err(Error::Refused(text))
 }
 
+fn name_is_taken(what: &str) -> Error {
+    Error::Refused(format!(
+        "{what} exists already, and a copy replaces nothing; choose another name"
+    ))
+}
+
 impl Preparation<'_> {
     /// Returns the copy's first revision, once its data is in place.
     pub(super) async fn copy_original(
@@ -98,19 +104,10 @@ impl Preparation<'_> {
                 "a copy needs another namespace than {namespace}, which has the original"
             ))
         } else if !self.stack.status.copy.as_ref().is_some_and(|copy| copy.pending) {
-            Err(self.name_is_taken(&format!("the stack {name} or its data")))
+            Err(name_is_taken(&format!("the stack {name} or its data")))
         } else {
             Ok(())
         }
-    }
-
-    fn name_is_taken(&self, what: &str) -> Error {
-        let Scope { name, namespace, .. } = self.scope();
-        Error::Refused(format!(
-            "{what} exists already, and a copy replaces nothing; choose another name, or delete \
-             the stack and its data with `{} --volumes`",
-            command("rm", name, namespace)
-        ))
     }
 
     async fn read_original(&self, request: &CopyRequest, rollout: &Rollout) -> Result<Source> {
