@@ -78,6 +78,8 @@ impl<'a> ServiceRoute<'a> {
             // Clients can share an address, so one that sends its body slowly must not hold a permit.
             let bytes_max = self.mounted.service.anonymous_body_bytes_max(self.path);
             let bytes_max = bytes_max.unwrap_or(ANONYMOUS_BODY_BYTES_MAX);
+            let is_large = expected_length(&parts, &body, bytes_max) > ANONYMOUS_BODY_BYTES_MAX;
+            let _large = is_large.then(|| self.mounted.admit_large_anonymous_body()).transpose()?;
             let body = with_timeout(body::read(body, bytes_max)).await?;
             (self.mounted.take_anonymous_permit(peer.address, is_long_running)?, body)
         } else {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::slots::{Permit, Slots};
 use crate::api::body::{self, Reply};
@@ -25,6 +26,8 @@ const UNSENT_BYTES_SHARE: usize = 48 * MIB;
 const UNSENT_BYTES_MAX: usize = 8 * UNSENT_BYTES_SHARE;
 /// A response up to this size is about what its connection costs anyway.
 const FREE_RESPONSE_BYTES: usize = 64 * KIB;
+/// How many large bodies of anonymous callers, such as webhooks, one service reads at a time.
+const LARGE_ANONYMOUS_BODIES_MAX: usize = 32;
 /// An IPv6 host can use any address of its subnet, so a subnet of this length counts as one caller.
 const IPV6_SUBNET_LENGTH: u8 = 64;
 
@@ -43,6 +46,7 @@ pub(crate) struct MountedService {
     slots: Slots,
     /// Apart from the others, because a host can have any number of addresses.
     anonymous_slots: Slots,
+    large_anonymous_bodies: Semaphore,
     unsent: Pool,
 }
 
@@ -64,6 +68,7 @@ impl MountedService {
             service,
             slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
             anonymous_slots: Slots::new(REQUESTS_MAX, REQUESTS_MAX),
+            large_anonymous_bodies: Semaphore::new(LARGE_ANONYMOUS_BODIES_MAX),
             unsent: Pool::new(
                 Resource::Bytes("unread responses"),
                 UNSENT_BYTES_MAX,
@@ -107,6 +112,14 @@ impl MountedService {
     ) -> Result<Permit> {
         let tenant = Tenant::caller(&user.name, &user.groups);
         self.slots.take(&tenant, is_long_running, 1 + body_bytes / BODY_BYTES_PER_SLOT)
+    }
+
+    /// Returns a permit to hold while a large body of an anonymous caller is read, or a 429. Slow senders
+    /// can use these up, but that keeps out no request with a small body.
+    pub(crate) fn admit_large_anonymous_body(&self) -> Result<SemaphorePermit<'_>> {
+        let permit = self.large_anonymous_bodies.try_acquire();
+        permit
+            .map_err(|_| Status::too_many_requests("Too many requests, please try again later", 1))
     }
 
     /// Like [`Self::take_permit`], for a caller who is known only by address.
@@ -196,6 +209,18 @@ mod tests {
         let permits = (0..64).filter_map(|_| mounted.take_permit(&user("pat"), false, MIB).ok());
 
         assert_eq!(Vec::from_iter(permits).len(), 7);
+    }
+
+    #[test]
+    fn few_large_anonymous_bodies_are_read_at_a_time() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let held =
+            Vec::from_iter((0..250).map_while(|_| mounted.admit_large_anonymous_body().ok()));
+        assert_eq!(held.len(), 32);
+        assert!(mounted.take_anonymous_permit(None, false).is_ok());
+
+        drop(held);
+        assert!(mounted.admit_large_anonymous_body().is_ok());
     }
 
     #[test]
