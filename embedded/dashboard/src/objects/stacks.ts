@@ -88,6 +88,8 @@ export interface StackRevision {
   outcome: Outcome;
   message?: string;
   commit?: Commit;
+  /** The revision that this one restores, if it is a rollback. */
+  restores?: number;
   data?: SavedData;
   /** Missing for a revision that was never accepted. */
   record?: unknown;

@@ -17,6 +17,7 @@ const m = defineMessages({
   none: ["Nothing has been deployed", "尚未部署任何内容"],
   revision: [(n: number) => `Revision ${n}`, (n: number) => `修订版本 ${n}`],
   rollBack: ["Roll back", "回滚"],
+  restores: [(n: number) => `Rollback to ${n}`, (n: number) => `回滚到 ${n}`],
   kept: ["Its data is kept", "其数据已保留"],
   keptUntil: [
     (time: string) => `Its data is kept until ${time}`,
@@ -42,6 +43,7 @@ function Entry({ stack, revision, mayChange, onRollBack }: EntryProps) {
         <div className="row">
           <strong>{m.revision(number)}</strong>
           <Badge tone={OUTCOME_TONES[outcome]}>{outcomeText[outcome]}</Badge>
+          {revision.restores !== undefined && <Badge>{m.restores(revision.restores)}</Badge>}
         </div>
         {commit && <CommitName commit={commit} />}
         <p lang="en">{changes.join("; ")}</p>
