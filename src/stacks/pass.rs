@@ -290,6 +290,7 @@ impl Pass<'_> {
             live,
             // After a restore nothing runs, so the services start as they do at a first deployment.
             is_rollback: self.stack.spec.rollback.is_some() && !self.stack.spec.restores_data(),
+            is_restore: self.stack.spec.restores_data(),
             now: clock.now(),
         };
         self.memory.clocks.begin(clock.monotonic());

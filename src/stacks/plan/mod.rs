@@ -66,6 +66,8 @@ pub(super) struct Facts<'a> {
     pub record: &'a Record,
     pub live: &'a Live,
     pub is_rollback: bool,
+    /// Whether the data has been replaced, so that no service runs.
+    pub is_restore: bool,
     pub now: Timestamp,
 }
 

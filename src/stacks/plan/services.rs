@@ -2,7 +2,7 @@
 //!
 //! As in Compose, dependencies order a deployment. They do not hold back a pod that restarts later.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Facts, Planner, Step, stopping};
@@ -102,6 +102,25 @@ impl Planner<'_> {
         manifest
     }
 
+    /// After a restore, a task that does not run again stands for its own dependencies. For example, a site
+    /// that names only its migration must still wait for the database.
+    fn dependencies<'a>(&'a self, service: &'a ServiceRecord) -> Vec<(&'a String, &'a Dependency)> {
+        let mut all = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut pending = Vec::from_iter(service.depends_on.iter().rev());
+        while let Some((name, dependency)) = pending.pop() {
+            all.push((name, dependency));
+
+            let progress = self.rollout.services.get(name);
+            let is_done = progress.is_some_and(|progress| progress.phase == Phase::Completed);
+            if self.facts.is_restore && is_done && seen.insert(name) {
+                let task = self.facts.record.services.get(name);
+                pending.extend(task.into_iter().flat_map(|task| &task.depends_on));
+            }
+        }
+        all
+    }
+
     /// A rollback updates all services at the same time, and a service that stays stopped needs no other.
     fn unmet_dependency(
         &self,
@@ -112,7 +131,7 @@ impl Planner<'_> {
             return None;
         }
 
-        let verdicts = service.depends_on.iter().filter_map(|(other, dependency)| {
+        let verdicts = self.dependencies(service).into_iter().filter_map(|(other, dependency)| {
             let phase = self.rollout.services.get(other)?.phase;
             // While the dependency's new version is on trial, a restart would find the old one again.
             let is_early = progress.restarts && dependency.restart && phase == Phase::Started;
