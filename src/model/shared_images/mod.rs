@@ -144,7 +144,6 @@ pub(crate) struct Built {
     pub node: String,
     /// Names the upload on the node.
     pub key: String,
-    pub warnings: Vec<String>,
 }
 
 /// The list of pushed images, for the components of a master. It checks no permission.

@@ -139,12 +139,10 @@ pub(super) async fn run(
         cgroup: &cgroup,
         platform: format!("linux/{}", architecture()),
         bases: BTreeMap::new(),
-        warnings: Vec::new(),
     };
 
     let image = job.build(service).await;
     job.tidy_up().await;
-    let warnings = job.warnings;
     cgroup.remove().await;
 
     let place = project.locate(&["services", name, "build"]);
@@ -159,7 +157,6 @@ pub(super) async fn run(
         id,
         node: host.config.name.clone(),
         key,
-        warnings: warnings.iter().map(|warning| format!("{place}.{warning}")).collect(),
     })
 }
 
@@ -174,7 +171,6 @@ struct Job<'a> {
     platform: String,
     /// The temporary name of each base that has been built, by its service.
     bases: BTreeMap<&'a str, String>,
-    warnings: Vec<String>,
 }
 
 impl<'a> Job<'a> {
@@ -191,10 +187,9 @@ impl<'a> Job<'a> {
         }
 
         let inputs = self.inputs;
-        let mut recipe = run_in_place(|| Recipe::new(self.checkout, wanted, &inputs.secrets))
+        let recipe = run_in_place(|| Recipe::new(self.checkout, wanted, &inputs.secrets))
             .map_err(refused)?;
         self.refuse_what_needs_buildkit(&recipe)?;
-        self.warnings.append(&mut recipe.warnings);
 
         for name in wanted.bases() {
             if let Some(base) = inputs.bases.get(name)

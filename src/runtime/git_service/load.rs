@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::checkout::{Checkout, ROOT};
-use super::recipe::InputDigests;
+use super::recipe::{InputDigests, keys_without_effect};
 use super::{passing, refused};
 use crate::compose::assembly::{self, ProjectFiles, Settings, Submission};
 use crate::compose::project::model::Project;
@@ -155,6 +155,17 @@ fn check_builds(
     Ok(builds)
 }
 
+fn build_warnings(project: &Project) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, service) in &project.services {
+        for key in service.build.iter().flat_map(keys_without_effect) {
+            let place = project.locate(&["services", name, "build", key]);
+            warnings.push(format!("{place}: has no effect in a build from Git"));
+        }
+    }
+    warnings
+}
+
 /// Returns a project whose builds may run.
 pub(super) fn project(checkout: &Checkout, request: &Load) -> Reply<Project> {
     let checked = load(checkout, request).and_then(|loaded| {
@@ -184,6 +195,7 @@ fn assemble(checkout: &Checkout, request: &Load) -> Reply<Loaded> {
 
     let refusals = data.proxy.iter().flat_map(|proxy| &proxy.refusals).map(Refusal::describe);
     let warnings = project.warnings().into_iter().chain(warnings).chain(refusals);
+    let warnings = warnings.chain(build_warnings(&project));
     data.warnings = warnings.map(|warning| hide_values(request, warning)).collect();
 
     // The files of the builds are read only afterwards. They count through the images that they give.

@@ -53,7 +53,6 @@ pub(super) struct Recipe {
     pub dockerfile: String,
     /// The ignore file that belongs to the Dockerfile, and replaces that of the context.
     pub ignore_file: Option<Vec<u8>>,
-    pub warnings: Vec<String>,
 }
 
 fn refuse_host_access(build: &Build) -> Result<()> {
@@ -80,6 +79,17 @@ fn refuse_host_access(build: &Build) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the keys of a build that [`Recipe::new`] leaves out although they are harmless.
+pub(super) fn keys_without_effect(build: &Build) -> impl Iterator<Item = &'static str> + use<> {
+    let keys = [
+        ("cache_from", build.cache_from.is_empty()),
+        ("cache_to", build.cache_to.is_empty()),
+        ("platforms", build.platforms.is_empty()),
+        ("tags", build.tags.is_empty()),
+    ];
+    keys.into_iter().filter(|(_, is_absent)| !is_absent).map(|(key, _)| key)
 }
 
 fn read_if_present(checkout: &Checkout, path: &Path) -> Result<Option<Vec<u8>>> {
@@ -153,17 +163,6 @@ impl Recipe {
                 .insert(source.clone(), Data { file, content: content.clone(), ..Data::default() });
         }
 
-        let mut warnings = Vec::new();
-        for (key, is_unused) in [
-            ("cache_from", wanted.cache_from.is_empty()),
-            ("cache_to", wanted.cache_to.is_empty()),
-            ("platforms", wanted.platforms.is_empty()),
-            ("tags", wanted.tags.is_empty()),
-        ] {
-            warnings
-                .extend((!is_unused).then(|| format!("{key}: has no effect in a build from Git")));
-        }
-
         let (dockerfile, ignore_file) = match &wanted.dockerfile_inline {
             Some(text) if text.len() as u64 <= TEXT_BYTES_MAX => (text.clone(), None),
             Some(_) => about(Path::new("dockerfile_inline"), Err(ErrorKind::FileTooLarge.into()))?,
@@ -176,7 +175,7 @@ impl Recipe {
                 (String::from_utf8_lossy(&text).into(), read_if_present(checkout, &ignore_file)?)
             }
         };
-        Ok(Self { build, secrets, dockerfile, ignore_file, warnings })
+        Ok(Self { build, secrets, dockerfile, ignore_file })
     }
 }
 
@@ -203,7 +202,7 @@ impl<'a> InputDigests<'a> {
             return Ok(known.clone());
         }
 
-        let Recipe { build, secrets, dockerfile, ignore_file, .. } =
+        let Recipe { build, secrets, dockerfile, ignore_file } =
             Recipe::new(self.checkout, wanted, &inputs.secrets)?;
 
         // The node's paths differ from call to call.

@@ -2,9 +2,9 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    operations = [
+    operations = (
         migrations.CreateModel(
             "Order",
             [("id", models.AutoField(primary_key=True)), ("item", models.TextField()), ("note", models.TextField())],
-        )
-    ]
+        ),
+    )

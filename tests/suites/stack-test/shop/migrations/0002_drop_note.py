@@ -2,5 +2,5 @@ from django.db import migrations
 
 
 class Migration(migrations.Migration):
-    dependencies = [("shop", "0001_orders")]
-    operations = [migrations.RemoveField("Order", "note")]
+    dependencies = (("shop", "0001_orders"),)
+    operations = (migrations.RemoveField("Order", "note"),)
