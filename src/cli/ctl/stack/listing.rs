@@ -109,15 +109,18 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
             .into()
         });
     print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)?;
+    report_undeployed_commits(&objects);
+    Ok(())
+}
 
-    for object in &objects {
+fn report_undeployed_commits(objects: &[StackObject]) {
+    for object in objects {
         if object.status.git.as_ref().is_some_and(|git| git.problem().is_some()) {
             let name = object.stack_name();
             let command = command("git", name, object.namespace());
             notice!("{name} may lack its branch's newest commit; see `{command}`.");
         }
     }
-    Ok(())
 }
 
 #[derive(Args, Debug)]
