@@ -23,9 +23,11 @@ impl Plugin for VolumeCloneAccess {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        let Some(object) = request.object.as_ref().filter(|_| request.is(GROUP, OPERATIONS)) else {
+        if !request.is(GROUP, OPERATIONS) {
             return Ok(());
-        };
+        }
+
+        let Some(object) = request.object.as_ref() else { return Ok(()) };
         let namespace = meta::text(object, &["spec", "sourceNamespace"]);
         let is_unchanged = request.old.as_deref().is_some_and(|old| old["spec"] == object["spec"]);
         if namespace.is_empty() || is_unchanged {

@@ -33,9 +33,10 @@ pub(super) async fn answer(client: &dyn Client, request: &ServiceRequest) -> Res
     let is_name = |text: &str| names::validate_dns_label(text).is_empty();
     let place = request.path.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/'));
     let place = place.filter(|&(namespace, name)| is_name(namespace) && is_name(name));
-    let (&Method::POST, Some((namespace, name))) = (&request.method, place) else {
+    let (namespace, name) = place.ok_or_else(refusal)?;
+    if request.method != Method::POST {
         return Err(refusal());
-    };
+    }
 
     // An unknown stack gets the same work and the same answer, so that nobody learns which stacks exist.
     let secret = webhook::secret(client, namespace, name).await;

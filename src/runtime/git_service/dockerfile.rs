@@ -333,7 +333,9 @@ impl Dockerfile {
         let mut text = String::new();
         for (index, line) in self.lines.iter().enumerate() {
             text.push_str(line);
-            if let Some(key) = cache_key.filter(|_| self.stage_starts.contains(&index)) {
+            if let Some(key) = cache_key
+                && self.stage_starts.contains(&index)
+            {
                 text.push_str(&format!("\nARG CLUSTERD_CACHE={key}\n"));
             }
         }

@@ -270,6 +270,7 @@ fn submission_for(request: &CopyRequest, source: &Source) -> Result<Submitted> {
     };
 
     let is_partial = !spec.services.is_empty();
+    let kept = running.difference(&request.without);
     let spec = StackSpec {
         project: spec.project,
         sites: flags.iter().map(ToString::to_string).collect(),
@@ -280,7 +281,7 @@ fn submission_for(request: &CopyRequest, source: &Source) -> Result<Submitted> {
         volume_size: spec.volume_size,
         start_timeout_seconds: spec.start_timeout_seconds,
         scale: spec.scale,
-        services: running.difference(&request.without).filter(|_| is_partial).cloned().collect(),
+        services: if is_partial { kept.cloned().collect() } else { Vec::new() },
         no_deps: is_partial,
         ..StackSpec::default()
     };
