@@ -18,8 +18,8 @@ use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Prepared, source};
 use super::scope::Scope;
 use super::{
-    collect, conditions, execute, git, history, isolation, operation, pins, remove, schedules,
-    staging, stop_marks, takeover, tasks, undo,
+    collect, conditions, execute, git, history, isolation, left_images, operation, pins, remove,
+    schedules, staging, stop_marks, takeover, tasks, undo,
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
@@ -157,6 +157,7 @@ impl Pass<'_> {
             && (status.history != stored.history || stage(stored) == Stage::Preparing)
         {
             collect::name_kept_images(scope, &live, status).await?;
+            left_images::leave(scope, &live, status).await?;
         }
         if history::has_valid_name(self.stack) {
             data::reconcile(scope, &live, status).await?;

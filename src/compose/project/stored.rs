@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::Options;
+use super::files::relative_path;
 use super::model::Pairs;
 use super::normalize::clean;
 
@@ -225,6 +226,23 @@ impl Source {
     /// Returns the project's directory. It is empty for a Stack that was written by hand.
     pub(crate) fn directory(&self) -> PathBuf {
         super::locate(&self.options, &self.texts).map(|found| found.directory).unwrap_or_default()
+    }
+
+    /// Returns the profiles that the user has enabled with flags.
+    pub(crate) fn profiles(&self) -> &[String] {
+        &self.options.profiles
+    }
+
+    /// Returns the Compose files from the project's directory, if the user has named several.
+    pub(crate) fn merged_files(&self) -> Vec<String> {
+        let Options { files, working_directory, .. } = &self.options;
+        if files.len() < 2 {
+            return Vec::new();
+        }
+
+        let directory = self.directory();
+        let name = |file| relative_path(&clean(&working_directory.join(file)), &directory);
+        files.iter().map(name).collect()
     }
 
     /// Whether a directory is the project's own, or has that below it.

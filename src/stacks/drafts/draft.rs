@@ -121,7 +121,7 @@ pub(super) async fn preview(client: &dyn Client, draft: Draft) -> Result<Value> 
         let source = &basis.data.source;
         let variables = git::variables(requests, stack.as_ref(), source, &draft.variables).await?;
         answer["variables"] = json!(variables);
-        git::describe_change(stack.as_ref(), &change, &mut answer);
+        git::describe_change(stack.as_ref(), &basis.spec.sites, &change, &mut answer);
         return Ok(answer);
     }
 

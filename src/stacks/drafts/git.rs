@@ -74,7 +74,8 @@ pub(super) async fn change_of(
     // New values alone need no commit, and so do not end a rollback.
     let has_revision = stack.is_some_and(|stack| stack.status.latest_accepted().is_some());
     let is_settled = |git: &GitStatus| git.source == source && !git.takes_variables();
-    if has_revision && draft.git.is_none() && followed.is_some_and(is_settled) {
+    let asks_for_commit = draft.git.is_some() || draft.new_volumes;
+    if has_revision && !asks_for_commit && followed.is_some_and(is_settled) {
         return Ok(None);
     }
 
@@ -95,7 +96,10 @@ async fn first_source(requests: Requests<'_>, stack: Option<&Stack>) -> Result<G
     let Some(stack) = stack else { return Ok(GitSource::default()) };
     let basis = stored::basis_of(requests, stack).await?;
 
+    // Each commit prunes, so without the files and profiles it would remove services and settings.
     Ok(GitSource {
+        files: basis.data.source.merged_files(),
+        profiles: basis.data.source.profiles().to_vec(),
         proxy_routes: basis.data.proxy.is_some(),
         public_routes: basis.data.are_routes_public(),
         sites: basis.spec.sites,
@@ -107,9 +111,16 @@ async fn first_source(requests: Requests<'_>, stack: Option<&Stack>) -> Result<G
 }
 
 /// Adds what is known of a change before a node has read the repository to the answer of a preview.
-pub(super) fn describe_change(stack: Option<&Stack>, change: &Change, answer: &mut Value) {
+/// `sites` are those of the latest revision.
+pub(super) fn describe_change(
+    stack: Option<&Stack>,
+    sites: &[String],
+    change: &Change,
+    answer: &mut Value,
+) {
     let followed = stack.and_then(|stack| stack.status.git.as_deref());
-    let old = followed.map(|git| git.source.clone()).unwrap_or_default();
+    let unfollowed = GitSource { sites: sites.to_vec(), ..GitSource::default() };
+    let old = followed.map_or(unfollowed, |git| git.source.clone());
     let new = change.follow.as_ref().unwrap_or(&old);
 
     let mut found = Vec::new();

@@ -79,10 +79,17 @@ fn is_concerned(stack: &Stack) -> bool {
         || !request_of(stack).is_empty()
 }
 
-/// Identifies the records of the revision that runs and of the latest one.
-fn records_of(status: &StackStatus) -> String {
+/// Whether a person has asked for an update. That request asks the registries itself, and stores no result.
+fn is_updated_by_hand(stack: &Stack) -> bool {
+    stack.spec.update.is_some() && !stack.spec.unattended
+}
+
+/// Identifies the records of the revision that runs and of the latest one, and an update that added none.
+fn records_of(stack: &Stack) -> String {
+    let status = &stack.status;
+    let update = is_updated_by_hand(stack).then(|| stack.generation());
     let records = [plan::running(status), status.latest_accepted()].map(|own| own?.record.as_ref());
-    sha256_hex(serde_json::json!(records).to_string())[..16].to_owned()
+    sha256_hex(serde_json::json!([records, update]).to_string())[..16].to_owned()
 }
 
 async fn read_record(scope: &Scope, revision: Option<&Revision>) -> Result<Record> {
@@ -137,19 +144,27 @@ impl NewImages {
         let now = self.context.clock.now();
         let is_asked = !request_of(stack).is_empty() && request_of(stack) != checks.request;
         // A time that is too far ahead comes from a clock that was wrong.
-        let mut is_due = checks.next_at.is_some_and(|next| next <= now || next > now + DAY * 2);
-        let records = records_of(status);
+        let is_due = checks.next_at.is_some_and(|next| next <= now || next > now + DAY * 2);
+        let records = records_of(stack);
         if !is_asked && !is_due && checks.records == records {
             return Ok(());
         }
 
         let running = read_record(scope, plan::running(status)).await?;
         let latest = read_record(scope, status.latest_accepted()).await?;
-        is_due |= plan::follow(checks, &running, &latest);
+        let is_void = plan::follow(checks, &running, &latest);
+
+        // An update may have been rolled back before this controller has seen it.
+        let may_have_missed = stack.spec.rollback.is_some()
+            && status.history.iter().any(|revision| revision.is_update)
+            && checks.images.values().all(|image| image.update.is_none())
+            && !is_void;
+        let is_outdated = is_updated_by_hand(stack) || may_have_missed;
+        let is_fresh = is_asked || (is_outdated && checks.records != records);
         checks.records = records;
 
-        if is_asked || is_due {
-            self.check(scope, status, &running, checks, is_asked).await?;
+        if is_fresh || is_due || is_void {
+            self.check(scope, status, &running, checks, is_fresh).await?;
             request_of(stack).clone_into(&mut checks.request);
             checks.next_at = None;
         }

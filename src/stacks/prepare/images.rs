@@ -10,6 +10,7 @@ use futures::{FutureExt, StreamExt, stream};
 use super::Preparation;
 use super::admission::Admitted;
 use crate::compose::record::{ImageRecord, Pull, Record};
+use crate::model::shared_images::reference::canonical_name;
 use crate::model::stack::images::{Pin, familiar_name, repository_of_build};
 use crate::model::stack::node_calls::{Answer, ImageAction, Question};
 use crate::stacks::error::{Refusals, Result};
@@ -29,8 +30,15 @@ impl Preparation<'_> {
         pods: &BTreeMap<String, Admitted>,
         latest: Option<&Record>,
     ) -> Result<()> {
-        let left = left_images::read(&self.live);
-        let earlier = |name: &str| latest.map_or(&left, |latest| &latest.images).get(name);
+        let mut known = left_images::read(&self.live);
+        for (name, image) in latest.iter().flat_map(|latest| &latest.images) {
+            known.insert(canonical_name(name), image.clone());
+        }
+        let earlier = |name: &str| {
+            let same = latest.and_then(|latest| latest.images.get(name));
+            same.or_else(|| known.get(&canonical_name(name)))
+        };
+
         let mut images = BTreeMap::new();
         let mut requests = BTreeMap::new();
 

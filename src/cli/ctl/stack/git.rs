@@ -11,13 +11,14 @@ use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
 use super::objects::Stack;
 use super::project::ProjectFlags;
-use super::{deploy, sites};
+use super::{deploy, sites, variables};
 use crate::cli::ctl::diagnosis::text::{line, log_line};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::prompt;
 use crate::compose::project::stored::Disk as _;
 use crate::compose::record::Record;
 use crate::compose::routes::{HOST_FLAGS, PROXY_ROUTES, PUBLIC_ROUTES};
+use crate::compose::submission::PrivateData;
 use crate::model::published_dashboard;
 use crate::model::stack::command;
 use crate::model::stack::git::request::Change;
@@ -26,6 +27,7 @@ use crate::model::stack::git::{
 };
 use crate::model::stack::git_address::Address;
 use crate::model::stack::kind::{Outcome, Stack as StackObject};
+use crate::model::stack::parts::PartsError;
 use crate::object::meta;
 use crate::stdx::encoding::duration;
 
@@ -145,8 +147,20 @@ async fn earlier_source(stack: &Stack<'_>) -> Result<GitSource> {
     let values = |key| {
         deployed.iter().map(move |object| meta::text(object, &["metadata", "annotations", key]))
     };
+
+    // Each commit prunes, so without the files and profiles it would remove services and settings.
+    let stored = match variables::stored_in(object.as_ref()) {
+        Some(parts) => match parts.read(&stack.session.http, stack.namespace).await {
+            Err(PartsError::Damaged(_)) => PrivateData::default(),
+            data => data?,
+        },
+        None => PrivateData::default(),
+    };
+
     let sites = values(HOST_FLAGS).flat_map(|list| list.split_terminator(','));
     Ok(GitSource {
+        files: stored.source.merged_files(),
+        profiles: stored.source.profiles().to_vec(),
         sites: sites.map(str::to_owned).collect(),
         proxy_routes: values(PROXY_ROUTES).any(|value| value == "true"),
         public_routes: values(PUBLIC_ROUTES).any(|value| value == "true"),

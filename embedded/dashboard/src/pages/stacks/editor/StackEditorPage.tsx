@@ -157,6 +157,8 @@ function StackEditor({ namespace, name, source, reloadSource }: EditorProps) {
   const rebase = async () => change({ base: (await reloadSource?.())?.base, submitted: undefined });
   const problems = live.preview?.problems ?? [];
   const refusal = request.stack?.status?.deployment?.message ?? "";
+  const ofCommit = stack?.status?.git?.message ?? "";
+  const messages = [refusal, ofCommit, ...problems.map(({ message }) => message)];
 
   return (
     <>
@@ -192,7 +194,7 @@ function StackEditor({ namespace, name, source, reloadSource }: EditorProps) {
               <ErrorNotice error={request.error} />
             </div>
           )}
-          <Consents {...section} messages={[refusal, ...problems.map(({ message }) => message)]} />
+          <Consents {...section} messages={messages} />
           <div className="toolbar">
             <Button type="submit" variant="primary" busy={isPending} disabled={!hasProject}>
               {reviewText.title}
