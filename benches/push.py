@@ -24,6 +24,7 @@ BUILDER = 4
 REGISTRY = "127.0.0.1:5000"
 MEGABYTE = 1_000_000
 START_SECONDS = 600
+TARGET_RATIO = 2
 DOCKERFILE = """FROM scratch
 COPY busybox data /
 COPY line /
@@ -46,7 +47,6 @@ class Bench:
     def __init__(self, name: str, work: Path) -> None:
         self.cluster = Cluster(name, hosts=BUILDER, masters=1)
         self.work = work
-        self.context = work / "context"
 
         # The master's own kubeconfig names its loopback, which the builder cannot reach.
         server = f"server: https://{self.cluster.hosts[1].address}:{API_PORT}"
@@ -69,18 +69,20 @@ class Bench:
         )
         return int(json.loads(links)[0]["stats64"]["tx"]["bytes"])
 
-    def write_context(self, megabytes: int) -> None:
+    def write_context(self, name: str, megabytes: int) -> None:
         """Writes new random data, so that no Docker has the large layer yet."""
-        self.context.mkdir(exist_ok=True)
-        shutil.copy(str(shutil.which("busybox")), self.context / "busybox")
-        (self.context / "Dockerfile").write_text(DOCKERFILE)
-        with (self.context / "data").open("wb") as data:
+        context = self.work / name
+        context.mkdir()
+        shutil.copy(str(shutil.which("busybox")), context / "busybox")
+        (context / "Dockerfile").write_text(DOCKERFILE)
+        with (context / "data").open("wb") as data:
             for _ in range(megabytes):
                 data.write(os.urandom(MEGABYTE))
 
-    def build(self, image: str) -> None:
-        (self.context / "line").write_text(f"This is {image}.\n")
-        self.docker(BUILDER, "build", "--quiet", "--tag", image, self.context)
+    def build(self, name: str, image: str) -> None:
+        context = self.work / name
+        (context / "line").write_text(f"This is {image}.\n")
+        self.docker(BUILDER, "build", "--quiet", "--tag", image, context)
 
     def start_registries(self) -> None:
         storage = {"filesystem": {"rootdirectory": str(self.work / "registry")}}
@@ -126,7 +128,7 @@ class Bench:
 
     def deliver_with_clusterd(self, version: int) -> Delivery:
         image = f"app:{version}"
-        self.build(image)
+        self.build("app", image)
         before = self.sent_bytes("eth0")
 
         started = time.monotonic()
@@ -140,7 +142,7 @@ class Bench:
 
     def deliver_with_registry(self, version: int) -> Delivery:
         image = f"{REGISTRY}/app:{version}"
-        self.build(image)
+        self.build("peer", image)
         before = self.sent_bytes("lo")
 
         def pull_and_run(node: int) -> str:
@@ -182,6 +184,10 @@ def report(program: str, deliveries: list[Delivery]) -> None:
         )
 
 
+def median_change(deliveries: list[Delivery]) -> float:
+    return median(change.running_seconds for change in deliveries[1:])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster")
@@ -195,22 +201,25 @@ def main() -> None:
     options = parser.parse_args()
 
     bench = Bench(options.cluster, options.work)
-    versions = range(options.rounds + 1)
     print_version("Docker", "dockerd", "--version")
     print_version("registry", "docker-registry", "--version")
 
-    step("Pushing with clusterd")
-    bench.write_context(options.megabytes)
-    ours = [bench.deliver_with_clusterd(version) for version in versions]
-    report("clusterd", ours)
-
-    step("Pushing to a registry")
+    step("Writing two images")
     bench.start_registries()
-    bench.write_context(options.megabytes)
-    report(
-        "docker push and pull",
-        [bench.deliver_with_registry(version) for version in versions],
-    )
+    bench.write_context("app", options.megabytes)
+    bench.write_context("peer", options.megabytes)
+
+    ours = []
+    peers = []
+    for version in range(options.rounds + 1):
+        step(f"Delivering version {version}")
+        ours.append(bench.deliver_with_clusterd(version))
+        peers.append(bench.deliver_with_registry(version))
+
+    report("clusterd", ours)
+    report("docker push and pull", peers)
+    ratio = median_change(ours) / median_change(peers)
+    print(f"RESULT a one-line change runs after {ratio:.2f}x of Docker's time; the target is {TARGET_RATIO}x")
 
     share = median(change.sent_bytes for change in ours[1:]) / (
         options.megabytes * MEGABYTE
