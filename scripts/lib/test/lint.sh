@@ -12,6 +12,7 @@ lint_scripts() {
   MYPYPATH=tests check_types tests/fixtures/releases/*.py
   check_types scripts/lib/manual/*.py
   check_types scripts/lib/schema/*.py
+  MYPYPATH=tests:benches check_types benches/compose/*.py
   check_types benches/node/*.py
   check_types benches/page/*.py
   MYPYPATH=benches check_types tests/harness tests/suites/*/*.py

@@ -1,0 +1,51 @@
+"""The part that builds an image on a base, and runs it on the same host."""
+
+import shutil
+
+from apps import App, Deployment, new_word
+from bench import QUICK_ROUNDS, Bench
+from deployments import deploy_unchanged
+from files import write_random
+from harness.checks import run
+from report import BUILD, UNCHANGED
+from waits import Change
+
+
+def make_base(bench: Bench) -> str:
+    """Gives Docker an image of new random data, which the cluster cannot have yet. Returns its name."""
+    image = f"bench/base:{new_word()}"
+    root = bench.host.work / "base"
+    root.mkdir()
+    shutil.copy(bench.host.busybox, root)
+    write_random(root / "data", bench.size.image_megabytes)
+    run("sh", "-c", 'tar -C "$0" -c . | docker import - "$1"', root, image)
+    shutil.rmtree(root)
+    return image
+
+
+def build(app: App, change: Change) -> Deployment:
+    """No two builds have the same line, so that neither program finds the other's result in the cache."""
+    word = new_word()
+    (app.directory / "context/line").write_text(f"{word}\n")
+    return app.deploy(change, word)
+
+
+def builds(bench: Bench) -> None:
+    base = make_base(bench)
+    bench.input = f"{bench.size.image_megabytes:,} MB"
+
+    with bench.temporary_pair("build") as pair:
+        for app in pair:
+            (app.directory / "context").mkdir()
+            (app.directory / "context/Dockerfile").write_text(f"FROM {base}\nCOPY line /line\n")
+            app.add_service("web", is_published=True, build="context")
+
+        # The builder's own start, and its first look at the base, must not count for the program that goes first.
+        context = pair.compose.directory / "context"
+        (context / "line").write_text("warm-up\n")
+        pair.compose.run("build")
+        run("sh", "-c", 'DOCKER_BUILDKIT=1 docker build --quiet "$0" || docker build --quiet "$0"', context)
+
+        bench.compare("First build", BUILD, pair, lambda app: build(app, Change.FIRST))
+        bench.compare("Unchanged build", UNCHANGED, pair, deploy_unchanged, QUICK_ROUNDS)
+        bench.compare("Changed build", BUILD, pair, lambda app: build(app, Change.WITH_TRIAL))
