@@ -20,6 +20,15 @@ const OPEN_FILES_MAX: usize = 2 * ROTATED_FILES_MAX;
 /// How many bytes identify a position. The end of a line has Docker's timestamp.
 const CHECKED_BYTES: u64 = 48;
 
+/// The line that marks a gap in a container's log.
+pub(crate) const GAP_NOTICE: &str =
+    "clusterd may have missed lines of this container: Docker removed them before they were read";
+
+/// Returns the current log file of a container. `docker` is Docker's data root.
+pub(crate) fn docker_log_path(docker: &Path, id: &str) -> PathBuf {
+    docker.join(format!("containers/{id}/{id}-json.log"))
+}
+
 /// The end of the last line that was read. A file is recognized by its content, because it is renamed and
 /// its inode number is reused.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -58,6 +67,8 @@ pub(crate) struct LogFiles {
     files: VecDeque<OpenFile>,
     /// The offset in the first file.
     offset: u64,
+    /// The offset in the last file at which reading stops, unless the log is followed.
+    end: Option<u64>,
     pub position: Position,
     /// How often lines were removed before they could be read.
     pub gaps: u64,
@@ -66,8 +77,14 @@ pub(crate) struct LogFiles {
 impl LogFiles {
     /// Continues at `position`. `opened` is the file as it was opened when the container was seen.
     pub(crate) fn open(path: &Path, opened: Option<Arc<File>>, position: Position) -> Self {
-        let mut files =
-            Self { path: path.to_owned(), files: VecDeque::new(), offset: 0, position, gaps: 0 };
+        let mut files = Self {
+            path: path.to_owned(),
+            files: VecDeque::new(),
+            offset: 0,
+            end: None,
+            position,
+            gaps: 0,
+        };
         files.open_newer_files();
 
         if let Some(opened) = opened.and_then(|file| or_log(OpenFile::new(file), path))
@@ -124,15 +141,60 @@ impl LogFiles {
         }
     }
 
+    /// Returns whether no file could be opened.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// Leaves out what is written from now on, so that a slow reader of a busy log reaches an end.
+    pub(crate) fn stop_at_current_end(&mut self) -> io::Result<()> {
+        if let Some(newest) = self.files.back() {
+            self.end = Some(newest.file.metadata()?.len());
+        }
+        Ok(())
+    }
+
+    /// Passes the lines to `is_wanted`, from the last to the first, and continues after the first one that
+    /// it rejects.
+    pub(crate) fn skip_to_tail(
+        &mut self,
+        buffer: &mut [u8],
+        is_wanted: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> io::Result<()> {
+        let mut end = self.end;
+        for index in (0..self.files.len()).rev() {
+            let file = &self.files[index].file;
+            let length = end.take().unwrap_or(file.metadata()?.len());
+
+            if let Some(offset) = start_of_tail(file, length, buffer, is_wanted)? {
+                self.position = Position::in_file(file, offset)?;
+                self.offset = offset;
+                self.files.drain(..index);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the files that rotations have added. Returns `false` if there is certainly nothing to read.
+    pub(crate) fn may_have_lines(&mut self) -> bool {
+        if self.end.is_some() {
+            return true;
+        }
+        let Some(current) = or_log(fs::metadata(&self.path), &self.path) else { return true };
+
+        if self.files.back().is_none_or(|newest| newest.inode != current.ino()) {
+            self.open_newer_files();
+            return true;
+        }
+        self.files.len() > 1 || current.len() != self.offset
+    }
+
     /// Returns the next whole lines that fit into `buffer`, or nothing at the end.
     pub(crate) fn read<'a>(&mut self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         // The rotation is checked first: a file that has a successor is complete.
-        if let Some(current) = or_log(fs::metadata(&self.path), &self.path) {
-            if self.files.back().is_none_or(|newest| newest.inode != current.ino()) {
-                self.open_newer_files();
-            } else if self.files.len() == 1 && current.len() == self.offset {
-                return Ok(&[]);
-            }
+        if !self.may_have_lines() {
+            return Ok(&[]);
         }
 
         while let Some(OpenFile { file, .. }) = self.files.front() {
@@ -141,7 +203,11 @@ impl LogFiles {
                 self.offset = 0;
             }
 
-            let length = file.read_at(buffer, self.offset)?;
+            let mut length = file.read_at(buffer, self.offset)?;
+            if let Some(end) = self.end.filter(|_| self.files.len() == 1) {
+                length = end.saturating_sub(self.offset).min(length as u64) as usize;
+            }
+
             // No line of Docker's fills the buffer, so such bytes are passed on as a damaged line.
             let lines = memchr::memrchr(b'\n', &buffer[..length]).map(|last| last + 1);
             if let Some(length) = lines.or((length == buffer.len()).then_some(length)) {
@@ -159,4 +225,31 @@ impl LogFiles {
 
         Ok(&[])
     }
+}
+
+/// Reads a file backwards from `end`, and returns the end of the first line that `is_wanted` rejects.
+fn start_of_tail(
+    file: &File,
+    mut end: u64,
+    buffer: &mut [u8],
+    is_wanted: &mut dyn FnMut(&[u8]) -> bool,
+) -> io::Result<Option<u64>> {
+    while end > 0 {
+        let start = end.saturating_sub(buffer.len() as u64);
+        let bytes = &mut buffer[..(end - start) as usize];
+        file.read_exact_at(bytes, start)?;
+
+        // The first line may begin before the buffer, so the next read takes it, if there are others.
+        let first_end = memchr::memchr(b'\n', &bytes[..bytes.len() - 1]).filter(|_| start > 0);
+        let lines = &bytes[first_end.map_or(0, |newline| newline + 1)..];
+
+        for line in lines.split_inclusive(|byte| *byte == b'\n').rev() {
+            // Without its newline, the line is still being written.
+            if line.strip_suffix(b"\n").is_some_and(|line| !is_wanted(line)) {
+                return Ok(Some(end));
+            }
+            end -= line.len() as u64;
+        }
+    }
+    Ok(None)
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod files;
 pub(crate) mod record;
+pub(crate) mod timestamps;
 
 use std::collections::BTreeMap;
 use std::fs::File;

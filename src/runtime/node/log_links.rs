@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use crate::model::container_logs::files::docker_log_path;
 use crate::model::container_logs::{ContainerChange, ContainerLog, ContainerLogs};
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::host_paths::LOG_DIRECTORY;
@@ -139,10 +140,6 @@ impl LogLinks {
 
 fn has_started(container: &Container) -> bool {
     !matches!(container.state, State::Created | State::Exited { started_at: None, .. })
-}
-
-fn docker_log_path(docker: &Path, id: &str) -> PathBuf {
-    docker.join(format!("containers/{id}/{id}-json.log"))
 }
 
 /// Tells the built-in log collector about all of the node's containers.

@@ -239,10 +239,28 @@ async fn earlier_runs(
 
         // Somebody may have pruned the container.
         let Ok(output) = host.engine.logs(run, &query).await else { break };
-        outputs.push(output);
+        outputs.push(with_final_newline(output));
         later = run;
     }
     Ok(futures::stream::iter(outputs.into_iter().rev()).flatten().boxed())
+}
+
+/// Ends the last line of a run, so that the next run's first line and its timestamp do not continue it.
+fn with_final_newline(output: OutputStream) -> OutputStream {
+    let state = (output.fuse(), false);
+    let ended = futures::stream::unfold(state, |(mut output, is_inside_line)| async move {
+        let newline = is_inside_line.then(|| Ok(Output::Stdout(Bytes::from_static(b"\n"))));
+        let chunk = output.next().await.or(newline)?;
+
+        let is_inside_line = match &chunk {
+            Ok(Output::Stdout(bytes) | Output::Stderr(bytes)) => {
+                bytes.last().map_or(is_inside_line, |last| *last != b'\n')
+            }
+            Err(_) => false,
+        };
+        Some((chunk, (output, is_inside_line)))
+    });
+    ended.boxed()
 }
 
 async fn count_lines(mut output: OutputStream) -> u64 {
@@ -274,6 +292,15 @@ mod tests {
         assert_eq!(runs_between(&runs, Some("a"), "d"), ["b", "c"]);
         assert_eq!(runs_between(&runs, Some("removed"), "b"), ["a"]);
         assert!(runs_between(&runs, Some("d"), "c").is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_earlier_run_ends_with_a_whole_line() {
+        for (chunks, lines) in [(&[][..], 0), (&["a\n", ""], 1), (&["a\n", "b", ""], 2)] {
+            let output =
+                futures::stream::iter(chunks).map(|text| Ok(Output::Stdout((*text).into())));
+            assert_eq!(count_lines(with_final_newline(output.boxed())).await, lines);
+        }
     }
 
     #[test]

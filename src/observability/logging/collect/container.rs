@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::assemble::Assembler;
 use super::level;
 use super::rate_limit::RateLimit;
-use crate::model::container_logs::files::{LogFiles, Position};
+use crate::model::container_logs::files::{GAP_NOTICE, LogFiles, Position};
 use crate::model::container_logs::record;
 use crate::observability::logging::counters::Counts;
 use crate::observability::logging::entry::{Fields, Level};
@@ -18,9 +18,6 @@ use crate::observability::logging::index::Writer;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";
-/// The entry that marks a gap in a container's log.
-pub(super) const GAP_NOTICE: &str =
-    "clusterd may have missed lines of this container: Docker removed them before they were read";
 
 /// What is saved in the store together with the container's entries.
 #[derive(Default, Serialize, Deserialize)]

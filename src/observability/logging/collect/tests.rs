@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::Collector;
-use super::container::GAP_NOTICE;
+use crate::model::container_logs::files::GAP_NOTICE;
 use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::observability::logging::NodeLogs;
 use crate::observability::logging::entry::Entry;

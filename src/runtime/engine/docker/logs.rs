@@ -1,4 +1,4 @@
-//! Reads container logs as whole lines.
+//! Reads container logs as whole lines through Docker's API, where [`super::log_files`] cannot read them.
 //!
 //! Docker stores a line of more than 16 KiB as several entries. It gives each a timestamp, and counts each
 //! for `tail`. Before version 23 it also repeats entries when a followed log is rotated.
@@ -11,9 +11,8 @@ use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 
 use super::{LogQuery, Output, OutputStream, Result, convert};
+use crate::model::container_logs::timestamps::{TIMESTAMP_BYTES, leading_timestamp, timestamp_of};
 
-/// The length of Docker's fixed-width timestamp, with the space after it.
-const TIMESTAMP_BYTES: usize = "2006-01-02T15:04:05.000000000Z ".len();
 /// The size in bytes at which Docker splits a log line into several entries.
 const ENTRY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of Docker log entries read to find the start of the lines that `tailLines` requests.
@@ -41,23 +40,22 @@ pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Resul
         .tail(&tail)
         .build();
 
-    let mut stdout = LineAssembler {
-        keep_timestamps: query.timestamps,
-        followed_since: may_repeat.then(|| format!("{:.9} ", Timestamp::now()).into_bytes()),
-        ..LineAssembler::default()
+    let mut stdout = RepeatFilter {
+        followed_since: may_repeat.then(|| timestamp_of(Timestamp::now())),
+        ..RepeatFilter::default()
     };
     let mut stderr = stdout.clone();
+    let mut timestamps = Timestamps { are_wanted: query.timestamps, is_inside_line: false };
 
     let entries = client.logs(id, Some(options)).map_err(convert::to_engine_error);
     let output = entries.try_filter_map(move |entry| {
-        std::future::ready(Ok(match entry {
-            LogOutput::StdOut { message } => stdout.push(message).map(Output::Stdout),
-            LogOutput::StdErr { message } => stderr.push(message).map(Output::Stderr),
-            LogOutput::Console { message } => {
-                stdout.push(remove_inner_timestamps(message)).map(Output::Stdout)
-            }
+        let entry = match entry {
+            LogOutput::StdOut { message } => stdout.push(message),
+            LogOutput::StdErr { message } => stderr.push(message),
+            LogOutput::Console { message } => stdout.push(remove_inner_timestamps(message)),
             LogOutput::StdIn { .. } => None,
-        }))
+        };
+        std::future::ready(Ok(entry.map(|entry| Output::Stdout(timestamps.trim(entry)))))
     });
     Ok(output.boxed())
 }
@@ -100,10 +98,6 @@ fn entries_of_last_lines(line_ends: &[bool], lines: u64) -> Option<u64> {
     Some(entries as u64)
 }
 
-fn leading_timestamp(entry: &[u8]) -> Option<&[u8]> {
-    entry.get(..TIMESTAMP_BYTES).filter(|text| text[10] == b'T' && text.ends_with(b"Z "))
-}
-
 /// Removes the timestamps inside a long TTY line, whose entries arrive as one chunk.
 fn remove_inner_timestamps(line: Bytes) -> Bytes {
     let Some(timestamp) = leading_timestamp(&line).filter(|_| line.len() > ENTRY_BYTES_MAX) else {
@@ -120,10 +114,23 @@ fn remove_inner_timestamps(line: Bytes) -> Bytes {
     joined.into()
 }
 
-/// Turns the timestamped entries of stdout or stderr into lines with at most one timestamp.
+/// Leaves each line of the output at most one timestamp, also if stdout and stderr both have a part in it.
+struct Timestamps {
+    are_wanted: bool,
+    is_inside_line: bool,
+}
+
+impl Timestamps {
+    fn trim(&mut self, entry: Bytes) -> Bytes {
+        let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
+        let is_kept = starts_line && self.are_wanted;
+        entry.slice(leading_timestamp(&entry).filter(|_| !is_kept).map_or(0, <[u8]>::len)..)
+    }
+}
+
+/// Drops the lines of stdout or stderr that Docker repeats.
 #[derive(Clone, Default)]
-struct LineAssembler {
-    keep_timestamps: bool,
+struct RepeatFilter {
     /// The timestamp after which Docker may repeat log lines on rotation; `None` if it repeats none.
     followed_since: Option<Vec<u8>>,
     newest_timestamp: Vec<u8>,
@@ -131,8 +138,8 @@ struct LineAssembler {
     is_repeated_line: bool,
 }
 
-impl LineAssembler {
-    /// Processes a Docker log entry and returns the bytes to send to the client, if any.
+impl RepeatFilter {
+    /// Returns a Docker log entry, unless it belongs to a repeated line.
     fn push(&mut self, entry: Bytes) -> Option<Bytes> {
         let Some(timestamp) = leading_timestamp(&entry) else { return Some(entry) };
         let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
@@ -141,7 +148,7 @@ impl LineAssembler {
             let newest = self.newest_timestamp.as_slice();
             // After the system clock is set back, new log lines have old timestamps and must not be
             // dropped as duplicates.
-            let is_clock_monotonic = || format!("{:.9} ", Timestamp::now()).as_bytes() >= newest;
+            let is_clock_monotonic = || timestamp_of(Timestamp::now()).as_slice() >= newest;
             self.is_repeated_line =
                 since.as_slice() < timestamp && timestamp <= newest && is_clock_monotonic();
             if !self.is_repeated_line {
@@ -149,8 +156,7 @@ impl LineAssembler {
             }
         }
 
-        let start = if starts_line && self.keep_timestamps { 0 } else { TIMESTAMP_BYTES };
-        (!self.is_repeated_line).then(|| entry.slice(start..))
+        (!self.is_repeated_line).then_some(entry)
     }
 }
 
@@ -162,18 +168,19 @@ mod tests {
         format!("2020-01-01T00:00:{second:02}.000000000Z ")
     }
 
-    fn assemble(mut assembler: LineAssembler, entries: &[(u8, &str)]) -> String {
+    fn assemble(mut filter: RepeatFilter, are_wanted: bool, entries: &[(u8, &str)]) -> String {
+        let mut timestamps = Timestamps { are_wanted, is_inside_line: false };
         let entries = entries.iter().map(|(second, text)| timestamp(*second) + text);
-        let output: Vec<Bytes> = entries.filter_map(|entry| assembler.push(entry.into())).collect();
-        String::from_utf8(output.concat()).unwrap()
+        let entries = entries.filter_map(|entry| filter.push(entry.into()));
+        String::from_utf8(entries.flat_map(|entry| timestamps.trim(entry)).collect()).unwrap()
     }
 
     #[test]
     fn a_long_line_has_one_timestamp() {
         let entries = [(1, "a"), (1, "b\n"), (2, "c\n")];
-        let assembler = LineAssembler { keep_timestamps: true, ..LineAssembler::default() };
-        assert_eq!(assemble(assembler, &entries), timestamp(1) + "ab\n" + &timestamp(2) + "c\n");
-        assert_eq!(assemble(LineAssembler::default(), &entries), "ab\nc\n");
+        let expected = timestamp(1) + "ab\n" + &timestamp(2) + "c\n";
+        assert_eq!(assemble(RepeatFilter::default(), true, &entries), expected);
+        assert_eq!(assemble(RepeatFilter::default(), false, &entries), "ab\nc\n");
         let (first, part) = (timestamp(1), "x".repeat(ENTRY_BYTES_MAX));
         let tty_line = remove_inner_timestamps(format!("{first}{part}{first}y\n").into());
         assert_eq!(tty_line, format!("{first}{part}y\n"));
@@ -182,11 +189,11 @@ mod tests {
     #[test]
     fn lines_repeated_after_a_rotation_are_dropped() {
         let followed_since = Some(timestamp(5).into_bytes());
-        let assembler = LineAssembler { followed_since, ..LineAssembler::default() };
+        let filter = RepeatFilter { followed_since, ..RepeatFilter::default() };
         let before_follow = [(2, "a\n"), (1, "b\n")];
         let rotated = [(6, "c"), (6, "c\n"), (7, "d\n")];
         let entries = [&before_follow[..], &rotated, &rotated, &[(8, "e\n")]].concat();
-        assert_eq!(assemble(assembler, &entries), "a\nb\ncc\nd\ne\n");
+        assert_eq!(assemble(filter, false, &entries), "a\nb\ncc\nd\ne\n");
     }
 
     #[test]

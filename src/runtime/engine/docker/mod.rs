@@ -12,6 +12,7 @@ mod files;
 mod hijack;
 mod image_files;
 mod image_inspection;
+mod log_files;
 mod logs;
 mod private_command;
 mod pull_progress;
@@ -19,6 +20,7 @@ mod survivors;
 mod tuning;
 
 use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -64,11 +66,13 @@ const NO_DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-^,ctrl-@";
 pub struct DockerEngine {
     path: String,
     client: Mutex<Option<Docker>>,
+    /// Docker's data root. It is empty until [`ContainerEngine::info`] has been called.
+    root: Mutex<PathBuf>,
     activation: SocketActivation,
     pulls: Pulls,
 }
 
-prove_send_and_sync!(DockerEngine: path, client, activation, pulls);
+prove_send_and_sync!(DockerEngine: path, client, root, activation, pulls);
 
 impl DockerEngine {
     /// Creates a client for `host`, such as `unix:///var/run/docker.sock`. It connects on first use.
@@ -80,6 +84,7 @@ impl DockerEngine {
         Ok(Self {
             path: path.to_owned(),
             client: Mutex::default(),
+            root: Mutex::default(),
             activation: SocketActivation::default(),
             pulls: Pulls::default(),
         })
@@ -211,6 +216,7 @@ impl ContainerEngine for DockerEngine {
         // one.
         *self.client.lock() = None;
         let info = self.client().await?.info().await.map_err(convert::to_engine_error)?;
+        *self.root.lock() = info.docker_root_dir.clone().unwrap_or_default().into();
         Ok(convert::to_engine_info(info))
     }
 
@@ -358,7 +364,12 @@ impl ContainerEngine for DockerEngine {
     }
 
     async fn logs(&self, id: &str, wanted: &LogQuery) -> Result<OutputStream> {
-        logs::stream(&self.client().await?, id, wanted).await
+        let client = self.client().await?;
+        let root = self.root.lock().clone();
+        match log_files::stream(&client, &root, id, wanted).await? {
+            Some(output) => Ok(output),
+            None => logs::stream(&client, id, wanted).await,
+        }
     }
 
     async fn exec(&self, id: &str, spec: &ExecSpec) -> Result<Session> {
@@ -478,7 +489,7 @@ impl ContainerEngine for DockerEngine {
         files::host_mounts(&self.client().await?, id).await
     }
 
-    async fn writable_layer(&self, id: &str) -> Result<Option<std::path::PathBuf>> {
+    async fn writable_layer(&self, id: &str) -> Result<Option<PathBuf>> {
         files::writable_layer(&self.client().await?, id).await
     }
 
