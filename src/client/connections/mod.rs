@@ -10,7 +10,8 @@
 //! - A write whose response is lost fails with 504. The caller must find out what happened: controllers
 //!   re-read the state and write again, and `ctl` tells the user.
 //!
-//! A node's requests and watches share one HTTP/2 connection. Upgrades and other clients use HTTP/1.1.
+//! A node's requests and watches share one HTTP/2 connection, and so do the logs of a stack. Upgrades and
+//! other clients use HTTP/1.1.
 //!
 //! Responses from a superseded master are ignored. After a restore or a quorum-loss recovery, the old
 //! masters may come back and serve stale data with valid certificates, and a node that trusted them would
@@ -19,7 +20,7 @@
 mod sender;
 
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -32,10 +33,11 @@ use parking_lot::{Mutex, RwLock};
 use tokio_rustls::TlsConnector;
 
 pub(super) use self::sender::StreamSlot;
-use self::sender::{HTTP2, Sender};
+use self::sender::{HTTP2, STREAM_WINDOW_BYTES, Sender};
 use super::error::{ConnectError, ServerError, transport_error};
 use super::servers::{Server, Servers, fail_with_host, run_hedged_attempts};
 use crate::object::status::{Result, Status};
+use crate::stdx::net::bulk_reader::BulkReader;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::thread_safety::prove_send_and_sync;
 
@@ -52,6 +54,8 @@ const READ_HEDGE_DELAY: Duration = Duration::from_secs(1);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of a health check.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much the responses that a command reads together may hold in memory while they wait.
+const SHARED_WINDOW_BYTES: usize = 16 << 20;
 
 /// The response header in which an API server reports its current revision.
 pub const REVISION: &str = "clusterd-revision";
@@ -143,6 +147,10 @@ pub(super) struct Connections {
     /// HTTP/1.1 connections without a request, and HTTP/2 connections, which stay here while in use.
     idle: Mutex<Vec<PooledConnection>>,
     offers_http2: AtomicBool,
+    /// Whether HTTP/2 connections offer [`AGENT_ALPN`].
+    is_agent: AtomicBool,
+    /// How far a server may send each response ahead of its reader, on later HTTP/2 connections.
+    stream_window_bytes: AtomicU32,
     /// The highest revision that any server has reported.
     max_revision: AtomicU64,
     /// Ensures that the warning about a stale, pre-restore master is logged only once.
@@ -151,7 +159,8 @@ pub(super) struct Connections {
 }
 
 prove_send_and_sync! {
-    Connections: servers, headers, credentials, idle, offers_http2, max_revision, warned, tasks,
+    Connections: servers, headers, credentials, idle, offers_http2, is_agent, stream_window_bytes,
+    max_revision, warned, tasks,
 }
 
 impl Connections {
@@ -168,6 +177,8 @@ impl Connections {
             credentials: RwLock::new(Arc::new(credentials)),
             idle: Mutex::default(),
             offers_http2: AtomicBool::new(false),
+            is_agent: AtomicBool::new(false),
+            stream_window_bytes: AtomicU32::new(STREAM_WINDOW_BYTES),
             max_revision: AtomicU64::new(0),
             warned: Once::new(),
             tasks,
@@ -176,6 +187,15 @@ impl Connections {
 
     /// Makes later connections use HTTP/2 if the server supports it.
     pub fn offer_http2(&self) {
+        self.is_agent.store(true, Ordering::Relaxed);
+        self.offers_http2.store(true, Ordering::Relaxed);
+    }
+
+    /// Like [`Self::offer_http2`], for a user's command that reads `count` large responses together.
+    pub fn share_between(&self, count: usize) {
+        let share = SHARED_WINDOW_BYTES / count.max(1);
+        let window = (share as u32).clamp(STREAM_WINDOW_BYTES / 16, STREAM_WINDOW_BYTES);
+        self.stream_window_bytes.store(window, Ordering::Relaxed);
         self.offers_http2.store(true, Ordering::Relaxed);
     }
 
@@ -511,7 +531,7 @@ impl Connections {
         let mut protocols = credentials.tls.config().alpn_protocols.clone();
         if http2 {
             protocols.insert(0, HTTP2.to_vec());
-            protocols.push(AGENT_ALPN.to_vec());
+            protocols.extend(self.is_agent.load(Ordering::Relaxed).then(|| AGENT_ALPN.to_vec()));
         }
 
         let connecting = async {
@@ -521,6 +541,7 @@ impl Connections {
             }
 
             let socket = tcp.as_fd().try_clone_to_owned()?;
+            let tcp = BulkReader::new(tcp);
             let handshake = credentials.tls.with_alpn(protocols).connect(server.name.clone(), tcp);
             Ok::<_, std::io::Error>((handshake.await?, socket))
         };
@@ -529,8 +550,9 @@ impl Connections {
             Err(_) => return Err(ServerError::new(server, ConnectError::Timeout(CONNECT_TIMEOUT))),
         };
 
+        let window = self.stream_window_bytes.load(Ordering::Relaxed);
         // Boxed, because the handshake's state would otherwise be part of every request's future.
-        let starting = Sender::start(tls, socket, disconnect_token, &self.tasks).boxed();
+        let starting = Sender::start(tls, socket, window, disconnect_token, &self.tasks).boxed();
         let sender = starting.await.map_err(|error| ServerError::new(server, error))?;
         Ok(PooledConnection { server: server.clone(), sender, credentials })
     }

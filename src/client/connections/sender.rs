@@ -18,6 +18,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
+use crate::stdx::net::bulk_reader::BulkReader;
 use crate::stdx::tasks::Tasks;
 
 /// The ALPN identifier of HTTP/2.
@@ -27,7 +28,7 @@ pub(super) const HTTP2: &[u8] = b"h2";
 pub(super) const STREAMS_MAX: usize = 200;
 /// The flow control window of a stream, in bytes. The connection's window covers all streams, so that
 /// unread watches block no other request.
-const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 /// The silence after which an HTTP/2 connection is pinged. Heartbeat responses normally come sooner. TCP
 /// keepalive does not notice a process that hangs.
@@ -52,13 +53,14 @@ impl Sender {
     /// Starts the protocol that `tls` has negotiated. `socket` is a duplicate of its socket, which is shut
     /// down when `disconnect` is cancelled.
     pub(super) async fn start(
-        tls: TlsStream<TcpStream>,
+        tls: TlsStream<BulkReader<TcpStream>>,
         socket: OwnedFd,
+        stream_window_bytes: u32,
         disconnect: Arc<CancellationToken>,
         tasks: &Tasks,
     ) -> hyper::Result<Self> {
         let (sender, mut connection) = if tls.get_ref().1.alpn_protocol() == Some(HTTP2) {
-            start_http2(tls).await?
+            start_http2(tls, stream_window_bytes).await?
         } else {
             let (sender, connection) = http1::handshake(TokioIo::new(tls)).await?;
             (Self::Http1(sender), connection.with_upgrades().boxed())
@@ -143,7 +145,8 @@ impl Sender {
 
 /// Returns the sender, and a future that ends when the socket is closed.
 async fn start_http2(
-    tls: TlsStream<TcpStream>,
+    tls: TlsStream<BulkReader<TcpStream>>,
+    stream_window_bytes: u32,
 ) -> hyper::Result<(Sender, BoxFuture<'static, hyper::Result<()>>)> {
     // hyper's future ends with the last sender, while its own task goes on to serve the open streams.
     let closed = CancellationToken::new();
@@ -155,7 +158,7 @@ async fn start_http2(
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)

@@ -451,6 +451,19 @@ async fn a_node_shares_one_connection_until_its_streams_run_out() {
 }
 
 #[tokio::test]
+async fn a_command_can_share_one_connection_between_many_streams() {
+    let tasks = Tasks::new();
+    let authority = TestCertificate::new();
+    let master = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;
+    let http = authority.client(&[&master], &tasks);
+
+    http.share_connection_between(100);
+    let _streams = futures::future::join_all((0..100).map(|_| open_stream(&http))).await;
+    assert_eq!((master.request_count(), master.connected.load(Ordering::SeqCst)), (100, 1));
+    tasks.stop_token().cancel();
+}
+
+#[tokio::test]
 async fn a_nodes_watch_outlives_its_certificate_and_ends_with_its_master() {
     let (tasks, authority) = (Tasks::new(), TestCertificate::new());
     let master = MockMaster::start(&authority, MockMasterBehavior::Stream, &tasks).await;

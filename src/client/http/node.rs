@@ -1,5 +1,5 @@
 //! The client of an agent. A master serves thousands of them, so each uses one connection, asks for
-//! node feeds and backs off when it is told to.
+//! node feeds and backs off when it is told to. A command can ask for one connection too.
 
 use std::time::Duration;
 
@@ -33,6 +33,11 @@ impl Http {
         let http = Self::new(access, user_agent, tasks)?;
         http.inner.offer_http2();
         Ok(Self { feeds: Some(Replicas::default()), ..http })
+    }
+
+    /// Makes later requests share one connection. `count` is how many large responses are open at once.
+    pub(crate) fn share_connection_between(&self, count: usize) {
+        self.inner.share_between(count);
     }
 
     /// Sends a request, and repeats it after a 429 with `Retry-After`, which means that it was not

@@ -3,11 +3,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::io::{self, AsyncRead, AsyncWrite, AsyncWriteExt};
+use futures::future::poll_immediate;
+use tokio::io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// How long input that a client sent before it left may take to reach its receiver.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most bytes that are copied with one write.
+const COPY_BYTES: usize = 64 << 10;
 
 /// Copies in both directions until both have ended.
 ///
@@ -38,7 +41,7 @@ async fn copy_and_close(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let copied = io::copy(&mut from, &mut to).await;
+    let copied = copy(&mut from, &mut to).await;
     let closed = to.shutdown().await;
 
     // A sender that nobody reads might stop reading too, and never get the other direction's bytes.
@@ -48,10 +51,46 @@ async fn copy_and_close(
     copied.and(closed)
 }
 
+/// Like `io::copy`, which would encrypt and send each 8 KiB by itself.
+async fn copy(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(COPY_BYTES);
+    loop {
+        // TLS and HTTP/2 return one record for each read, although more may be ready.
+        let mut read = from.read_buf(&mut buffer).await;
+        while matches!(read, Ok(1..))
+            && buffer.len() < COPY_BYTES
+            && let Some(next) = poll_immediate(from.read_buf(&mut buffer)).await
+        {
+            read = next;
+        }
+
+        // What came before an error or the end is still passed on.
+        to.write_all(&buffer).await?;
+        to.flush().await?;
+        buffer.clear();
+        if read? == 0 {
+            return Ok(());
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, duplex};
+
+    #[tokio::test]
+    async fn what_was_read_before_an_error_is_copied() {
+        let chunks = [Ok(&b"one "[..]), Ok(b"two"), Err(io::Error::other("reset"))];
+        let mut from = tokio_util::io::StreamReader::new(futures::stream::iter(chunks));
+        let mut to = Vec::new();
+
+        assert!(copy(&mut from, &mut to).await.is_err());
+        assert_eq!(to, b"one two");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn input_arrives_although_its_sender_has_left() {

@@ -24,6 +24,14 @@ const IGNORED_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// Messages that are ready are joined into one write until it has this size.
 const WRITE_BYTES: usize = 32 * 1024;
 
+/// Returns the configuration of a socket that receives much data.
+///
+/// A read returns at most one TLS record of 16 KiB, and tungstenite first fills its whole read buffer with
+/// zeros. With the default of 128 KiB, it would write eight zeros for each byte that it receives.
+pub(crate) fn bulk_config() -> WebSocketConfig {
+    WebSocketConfig::default().read_buffer_size(16 * 1024)
+}
+
 /// Why a request cannot be upgraded to a WebSocket.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {

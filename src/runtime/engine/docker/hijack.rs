@@ -19,8 +19,10 @@ use tokio::net::UnixStream;
 
 use super::{EngineError, Output, OutputStream, Result, Session};
 
-/// Size of the read buffer.
-const READ_BYTES: usize = 32 * 1024;
+/// Size of the first read buffer, which is enough for a probe or a terminal.
+const FIRST_READ_BYTES: usize = 32 * 1024;
+/// Size of the later buffers. One read takes all frames that the socket holds, and splits none of them.
+const READ_BYTES: usize = 256 * 1024;
 /// Size of the header of a multiplexed frame: the stream type, then the length in the last four bytes.
 const FRAME_HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
@@ -108,7 +110,11 @@ type Reader = ReadHalf<TokioIo<Upgraded>>;
 
 /// Reads more output into `buffer`; returns `false` at EOF.
 async fn read_into_buffer(reader: &mut Reader, buffer: &mut BytesMut) -> Result<bool> {
-    buffer.reserve(READ_BYTES);
+    // A queued chunk keeps its whole buffer alive, so small reads must share one.
+    if buffer.capacity() - buffer.len() < FIRST_READ_BYTES / 2 {
+        buffer.reserve(READ_BYTES);
+    }
+
     match reader.read_buf(buffer).await {
         Ok(read) => Ok(read > 0),
         // Docker resets the connection when the container is gone.
@@ -119,7 +125,7 @@ async fn read_into_buffer(reader: &mut Reader, buffer: &mut BytesMut) -> Result<
 
 fn raw_output(reader: Reader) -> OutputStream {
     futures::stream::unfold(reader, |mut reader| async move {
-        let mut buffer = BytesMut::new();
+        let mut buffer = BytesMut::with_capacity(FIRST_READ_BYTES);
         match read_into_buffer(&mut reader, &mut buffer).await {
             Ok(true) => Some((Ok(Output::Stdout(buffer.freeze())), reader)),
             Ok(false) => None,
@@ -131,7 +137,7 @@ fn raw_output(reader: Reader) -> OutputStream {
 
 /// Demultiplexes stdout and stderr. Partial frames are forwarded as they arrive.
 fn demultiplex(reader: Reader) -> OutputStream {
-    let state = (reader, BytesMut::new(), FrameDecoder::default());
+    let state = (reader, BytesMut::with_capacity(FIRST_READ_BYTES), FrameDecoder::default());
     futures::stream::unfold(state, |(mut reader, mut buffer, mut decoder)| async move {
         loop {
             if let Some(output) = decoder.decode_next_chunk(&mut buffer) {

@@ -23,17 +23,19 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 use tokio_util::io::StreamReader;
 
 use super::session::{self, Channel, Client, Outputs};
 use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
 use crate::stdx::net::relay::DRAIN_TIMEOUT;
 use crate::stdx::net::spdy::LINGER;
-use crate::stdx::net::websocket::{normal_close_frame, send_and_close, send_stream};
+use crate::stdx::net::websocket::{bulk_config, normal_close_frame, send_and_close, send_stream};
 
 /// Maximum size of a client's message in bytes (as upstream).
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of a message with a piece of a log. Some clients accept no more than 64 KiB.
+const LOG_MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Capacity of the send queue; a slow client applies backpressure to the process.
 const OUTGOING_MAX: usize = 16;
 /// Capacity of the receive queue; reading from the socket pauses while it is full.
@@ -105,7 +107,7 @@ impl Protocol {
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 async fn websocket_from_upgrade(upgraded: Upgraded) -> Socket {
-    let config = WebSocketConfig::default()
+    let config = bulk_config()
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
     WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await
@@ -261,11 +263,20 @@ pub async fn send_log(
     log: BoxStream<'static, io::Result<Bytes>>,
 ) {
     let chunks = log.take_while(|chunk| std::future::ready(chunk.is_ok()));
-    let messages = chunks.map(Result::unwrap_or_default).map(move |bytes| match base64 {
+    let lines =
+        chunks.flat_map(|chunk| futures::stream::iter(lines_of(&chunk.unwrap_or_default())));
+    let messages = lines.map(move |bytes| match base64 {
         true => Message::text(BASE64.encode(&bytes)),
         false => Message::binary(bytes),
     });
     send_stream(TokioIo::new(upgraded), messages).await;
+}
+
+/// Splits a chunk of a log into its messages, because a client may show each message as a line.
+fn lines_of(chunk: &Bytes) -> Vec<Bytes> {
+    let lines = chunk.split_inclusive(|byte| *byte == b'\n');
+    let pieces = lines.flat_map(|line| line.chunks(LOG_MESSAGE_BYTES_MAX));
+    pieces.map(|piece| chunk.slice_ref(piece)).collect()
 }
 
 /// Adapts a WebSocket to a byte stream, ignoring message boundaries.
@@ -320,6 +331,13 @@ mod tests {
     fn choose_subprotocol(offered: &[&str]) -> Option<&'static str> {
         let offered: Vec<String> = offered.iter().map(|name| (*name).to_owned()).collect();
         Protocol::choose(&offered, 5).map(Protocol::name)
+    }
+
+    #[test]
+    fn a_message_has_one_line_of_a_log_or_a_piece_of_it() {
+        let long = "x".repeat(LOG_MESSAGE_BYTES_MAX);
+        let chunk = Bytes::from(format!("a\n{long}y\nb"));
+        assert_eq!(lines_of(&chunk), ["a\n", &long, "y\n", "b"]);
     }
 
     #[test]
