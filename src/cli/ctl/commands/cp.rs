@@ -3,7 +3,7 @@
 //! The archive is streamed with backpressure, so memory use does not depend on its size.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
@@ -215,7 +215,7 @@ fn archive_size(path: &Path) -> io::Result<u64> {
 
 /// Writes a tar archive that contains `from`, recursively, under the name `name`.
 fn write_tar_archive(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
-    let mut archive = tar::Builder::new(archive);
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, archive));
     archive.follow_symlinks(false);
     append_path_to_archive(&mut archive, from, name)?;
     archive.into_inner()?.flush()
@@ -258,7 +258,7 @@ fn extract_tar_archive(
     to: &Path,
     bar: &ProgressBar,
 ) -> anyhow::Result<()> {
-    let mut archive = tar::Archive::new(archive);
+    let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();

@@ -1,9 +1,12 @@
 //! The client side of the remote command protocol (`v5.channel.k8s.io` over WebSocket), used by `exec`,
 //! `attach` and `cp`.
 
+use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
+
 use anyhow::Context;
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt};
+use futures::{SinkExt, Stream, StreamExt};
 use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -12,10 +15,10 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
+use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::cli::ctl::session::Session;
 use crate::cli::ctl::streaming::terminal;
@@ -23,10 +26,13 @@ use crate::client::http::{escape, object_path, status_from_response};
 use crate::model::view::pods::Pod;
 use crate::object::status::Status;
 use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
+use crate::stdx::net::websocket::bulk_config;
 
 pub const PROTOCOL: &str = "v5.channel.k8s.io";
 /// Maximum size of one stdin message.
-const INPUT_BYTES: usize = 32 * 1024;
+const INPUT_BYTES: usize = 256 * 1024;
+/// How many messages that have arrived are joined into one write. Each has up to 32 KiB.
+const JOINED_MESSAGES_MAX: usize = 16;
 /// Maximum size of an error response body.
 const ERROR_BODY_BYTES_MAX: usize = 1024 * 1024;
 
@@ -50,11 +56,20 @@ impl Streams {
     pub fn stdio(stdin: bool, tty: bool) -> Self {
         Self {
             stdin: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
-            stdout: Box::new(tokio::io::stdout()),
+            stdout: standard_output(),
             stderr: Box::new(tokio::io::stderr()),
             tty,
             redraw: false,
         }
+    }
+}
+
+/// Returns this process's standard output, without Rust's line buffer. That would split each write at its
+/// last newline, and take another change of thread for the flush.
+pub fn standard_output() -> Box<dyn AsyncWrite + Send + Unpin> {
+    match io::stdout().as_fd().try_clone_to_owned() {
+        Ok(descriptor) => Box::new(tokio::fs::File::from_std(descriptor.into())),
+        Err(_) => Box::new(tokio::io::stdout()),
     }
 }
 
@@ -126,7 +141,8 @@ pub async fn open_websocket(
     );
 
     let upgraded = hyper::upgrade::on(response).await.context("upgrading the connection")?;
-    Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, None).await)
+    Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, Some(bulk_config()))
+        .await)
 }
 
 /// Returns the response if it is `101 Switching Protocols`, and otherwise the error in its body.
@@ -146,8 +162,8 @@ pub async fn relay_until_exit(
     socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     streams: Streams,
 ) -> anyhow::Result<Status> {
-    let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
-    let (mut sink, mut stream) = socket.split();
+    let Streams { stdin: input, stdout, stderr, tty, redraw } = streams;
+    let (mut sink, stream) = socket.split();
 
     let send = async move {
         let mut open = input.is_some();
@@ -160,16 +176,13 @@ pub async fn relay_until_exit(
             send_or_wait(&mut sink, resize_message(0)).await;
         }
 
-        let mut buffer = vec![0; INPUT_BYTES];
         loop {
+            let mut frame = Vec::with_capacity(INPUT_BYTES);
+            frame.push(STDIN);
             tokio::select! {
-                read = input.read(&mut buffer), if open => {
-                    let read = read?;
-                    open = read > 0;
-                    let message = match open {
-                        true => channel_message(STDIN, &buffer[..read]),
-                        false => Message::binary(vec![CLOSE, STDIN]),
-                    };
+                read = input.read_buf(&mut frame), if open => {
+                    open = read? > 0;
+                    let message = Message::binary(if open { frame } else { vec![CLOSE, STDIN] });
                     send_or_wait(&mut sink, message).await;
                 }
                 _ = resized.recv(), if tty => send_or_wait(&mut sink, resize_message(0)).await,
@@ -178,31 +191,8 @@ pub async fn relay_until_exit(
         }
     };
 
-    let receive = async {
-        while let Some(message) = stream.next().await {
-            let data = match message? {
-                Message::Binary(data) => data,
-                Message::Close(_) => break,
-                _ => continue,
-            };
-            match data.split_first() {
-                Some((&STDOUT, bytes)) => {
-                    out.write_all(bytes).await?;
-                    out.flush().await?;
-                }
-                Some((&STDERR, bytes)) => {
-                    err.write_all(bytes).await?;
-                    err.flush().await?;
-                }
-                Some((&RESULT, bytes)) => return Ok(serde_json::from_slice(bytes)?),
-                _ => {}
-            }
-        }
-        anyhow::bail!("the connection closed before the command exited")
-    };
-
     tokio::select! {
-        result = receive => result,
+        result = receive_until_exit(stream, stdout, stderr) => result,
         // The send loop ends only on a local error, not when stdin is exhausted.
         sent = send => {
             let sent: anyhow::Result<()> = sent;
@@ -210,6 +200,59 @@ pub async fn relay_until_exit(
             anyhow::bail!("the connection closed before the command exited")
         }
     }
+}
+
+/// Writes the output of the process in the order in which it arrives, and returns the final status.
+async fn receive_until_exit(
+    messages: impl Stream<Item = tungstenite::Result<Message>> + Unpin,
+    mut stdout: impl AsyncWrite + Unpin,
+    mut stderr: impl AsyncWrite + Unpin,
+) -> anyhow::Result<Status> {
+    let mut batches = messages.ready_chunks(JOINED_MESSAGES_MAX);
+    let mut output = Vec::new();
+
+    'connection: while let Some(batch) = batches.next().await {
+        for message in batch {
+            if let Ok(Message::Binary(data)) = &message
+                && data.first() == Some(&STDOUT)
+            {
+                output.push(data.slice(1..));
+                continue;
+            }
+
+            // Whatever else has arrived, even an error, comes after the output before it.
+            write_together(&mut stdout, std::mem::take(&mut output)).await?;
+            let data = match message? {
+                Message::Binary(data) => data,
+                Message::Close(_) => break 'connection,
+                _ => continue,
+            };
+            match data.first() {
+                Some(&STDERR) => write_together(&mut stderr, vec![data.slice(1..)]).await?,
+                Some(&RESULT) => return Ok(serde_json::from_slice(&data[1..])?),
+                _ => {}
+            }
+        }
+        write_together(&mut stdout, std::mem::take(&mut output)).await?;
+    }
+    anyhow::bail!("the connection closed before the command exited")
+}
+
+/// Writes and flushes all pieces. Each write to a file or a pipe takes a change of thread.
+async fn write_together(to: &mut (impl AsyncWrite + Unpin), pieces: Vec<Bytes>) -> io::Result<()> {
+    let mut slices = Vec::new();
+    for piece in pieces.iter().filter(|piece| !piece.is_empty()) {
+        slices.push(IoSlice::new(piece));
+    }
+
+    let mut unwritten = slices.as_mut_slice();
+    while !unwritten.is_empty() {
+        match to.write_vectored(unwritten).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => IoSlice::advance_slices(&mut unwritten, written),
+        }
+    }
+    to.flush().await
 }
 
 /// Sends a message, and never returns if that fails. A server closes the connection when the process exits,
@@ -271,6 +314,19 @@ mod tests {
         let (status, _) =
             tokio::join!(relay_until_exit(client, streams), reader.read_to_end(&mut output));
         assert_eq!((exit_code(&status.unwrap()).unwrap(), output.len()), (0, 500_000));
+    }
+
+    #[tokio::test]
+    async fn output_that_arrives_together_with_a_failure_is_written() {
+        let messages = [(STDOUT, ""), (STDOUT, "a"), (STDERR, "b"), (STDOUT, "c"), (STDOUT, "d")]
+            .map(|(channel, text)| Ok(channel_message(channel, text.as_bytes())));
+        let messages = messages.into_iter().chain([Err(tungstenite::Error::AlreadyClosed)]);
+
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
+        let ended = receive_until_exit(futures::stream::iter(messages), &mut stdout, &mut stderr);
+        assert!(ended.await.is_err());
+        assert_eq!([stdout, stderr], [&b"acd"[..], b"b"]);
     }
 
     #[test]

@@ -26,6 +26,8 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// The capacity of the pipe between the connection and the thread that reads or writes the files.
 const PIPE_BYTES: usize = 256 << 10;
+/// The size of each read and write of a large file. `io::copy` alone would use 8 KiB.
+const FILE_BUFFER_BYTES: u64 = 128 << 10;
 /// The longest answer about a path that is read.
 const STAT_BYTES_MAX: u64 = 64 << 10;
 
@@ -84,6 +86,11 @@ struct Found {
 struct Container<'a> {
     stack: &'a Stack<'a>,
     pod: &'a Pod,
+}
+
+/// Returns the size of the buffer through which a file of `length` bytes is copied.
+fn file_buffer_bytes(length: u64) -> usize {
+    length.min(FILE_BUFFER_BYTES) as usize
 }
 
 /// Splits `SERVICE:PATH`. A local path with a colon must start with `/` or `.`.
@@ -251,7 +258,7 @@ impl Cp {
         ensure!(source.kind != PathKind::Missing, "{} has no file {path}", container.pod.name());
         if local == "-" {
             let path = if means_content(path) { source.path.join(".") } else { source.path };
-            let output = Box::new(tokio::io::stdout());
+            let output = remote_command::standard_output();
             return container.operate(Archive::Export, &path, None, output).await;
         }
 

@@ -1,14 +1,14 @@
 //! Writes a file or a directory of this machine as a tar archive.
 
 use std::fs;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use tar::{Builder, Header};
 
-use super::{Owners, PIPE_BYTES};
+use super::{Owners, PIPE_BYTES, file_buffer_bytes};
 use crate::cli::ctl::output::notice;
 
 /// Packs `source` under the name `name`. With an empty name, it packs only the content of the directory.
@@ -48,7 +48,9 @@ impl Entry {
         let kind = metadata.file_type();
         if kind.is_file() {
             let mut content = fs::File::open(&self.source)?.take(metadata.len());
-            archive.append_data(&mut header, &self.name, &mut content)?;
+            let buffered =
+                BufReader::with_capacity(file_buffer_bytes(metadata.len()), &mut content);
+            archive.append_data(&mut header, &self.name, buffered)?;
             ensure!(content.limit() == 0, "it has become shorter while it was read");
         } else if kind.is_symlink() {
             archive.append_link(&mut header, &self.name, self.source.read_link()?)?;

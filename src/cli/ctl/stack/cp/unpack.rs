@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, BufWriter, Read};
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
@@ -14,7 +14,7 @@ use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamp
 use rustix::io::Errno;
 use tar::{Entry, EntryType, Header};
 
-use super::{Owners, PIPE_BYTES, Placement};
+use super::{Owners, PIPE_BYTES, Placement, file_buffer_bytes};
 use crate::cli::ctl::output::notice;
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
@@ -176,9 +176,10 @@ impl Destination<'_> {
                 )?);
             }
             _ => {
-                let mut file = File::from(fs::openat(&parent, name, NEW_FILE, Mode::RUSR)?);
+                let file = File::from(fs::openat(&parent, name, NEW_FILE, Mode::RUSR)?);
+                let mut file = BufWriter::with_capacity(file_buffer_bytes(entry.size()), file);
                 ensure!(io::copy(entry, &mut file)? == entry.size(), "the archive is cut off");
-                return attributes.apply(&file.into());
+                return attributes.apply(&file.into_inner()?.into());
             }
         }
 
