@@ -1,24 +1,28 @@
 //! Prints the logs of a stack's containers. A log that cannot be read does not hide the others.
 
+mod lines;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
+use self::lines::{Format, Source};
 use super::containers::instance;
 use super::objects::{self, Stack, WORKLOADS, decode, empty_if_unreadable};
 use super::{SERVICE_LABEL, label};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::past_time::parse_time;
-use crate::cli::ctl::resource::logs::read_lines;
+use crate::cli::ctl::resource::logs::{Lines, open_log};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::client::http::{object_path, with_query};
 use crate::compose::names::label_value;
+use crate::model::container_logs::timestamps::timestamp_of;
 use crate::model::stack::command;
 use crate::model::stack::one_off::RUN_BY;
 use crate::object::Status;
@@ -27,7 +31,9 @@ use crate::reconcile::Object;
 
 /// How often `--follow` looks for new containers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const FOLLOWED_MAX: usize = 90;
+const FOLLOWED_MAX: usize = 500;
+/// How many requests for logs wait for their answers at once. Each takes a seat of the API server.
+const OPENING_MAX: usize = 16;
 
 #[derive(Args, Debug)]
 pub(crate) struct LogOptions {
@@ -161,12 +167,33 @@ impl LogOptions {
             return self.follow(stack, services, logs).await;
         }
 
-        let mut is_complete = true;
-        for log in logs {
-            is_complete &= self.print_or_warn(stack, &log, &self.path(&log, Part::Tail)).await?;
-        }
-        ensure!(is_complete, "some logs could not be read");
+        ensure!(self.print_merged(stack, &logs).await?, "some logs could not be read");
         Ok(())
+    }
+
+    /// Prints the logs as one, in the order of their times. Returns whether all could be read.
+    async fn print_merged(&self, stack: &Stack<'_>, logs: &[Log]) -> Result<bool> {
+        let needs_order = logs.len() > 1;
+        if needs_order {
+            stack.session.http.share_connection_between(logs.len());
+        }
+
+        let mut requests = Vec::new();
+        for log in logs {
+            let path = self.path(log, Part::Tail, needs_order);
+            let request = async move {
+                let lines = open_or_warn(stack, log, &path).await?;
+                anyhow::Ok(lines.map(|lines| Source::new(log.prefix.clone(), lines)))
+            };
+            requests.push(request.boxed());
+        }
+        let opened: Vec<Option<Source>> =
+            futures::stream::iter(requests).buffered(OPENING_MAX).try_collect().await?;
+
+        let sources = Vec::from_iter(opened.into_iter().flatten());
+        let are_all_open = sources.len() == logs.len();
+        let format = self.format(needs_order);
+        Ok(lines::merge(sources, &format, &mut output::bytes).await? && are_all_open)
     }
 
     fn follows(&self) -> bool {
@@ -204,12 +231,17 @@ impl LogOptions {
             logs.retain(|log| {
                 !streaming.contains(&log.key) && last_runs.get(&log.key) != Some(&log.run)
             });
+            if streams.len() + logs.len() > 1 {
+                stack.session.http.share_connection_between(streams.len() + logs.len());
+            }
+
             for log in logs {
                 let earlier = last_runs.insert(log.key.clone(), log.run.clone());
-                let path = self.path(&log, earlier.as_deref().map_or(first_part, Part::After));
+                let part = earlier.as_deref().map_or(first_part, Part::After);
+                let path = self.path(&log, part, false);
                 streaming.insert(log.key.clone());
                 streams.push(async move {
-                    self.print_or_warn(stack, &log, &path).await.map(|_| log.key)
+                    self.print_as_received(stack, &log, &path).await.map(|()| log.key)
                 });
             }
             ensure!(
@@ -265,7 +297,7 @@ impl LogOptions {
         Ok(logs)
     }
 
-    fn path(&self, log: &Log, part: Part<'_>) -> String {
+    fn path(&self, log: &Log, part: Part<'_>, needs_order: bool) -> String {
         let flag = |is_set: bool| if is_set { "true" } else { "" };
         let tail = match (part, self.tail) {
             (Part::Tail, Some(Tail::Lines(lines))) => lines.to_string(),
@@ -276,7 +308,7 @@ impl LogOptions {
         let query = [
             ("container", log.container.as_str()),
             ("follow", flag(self.follows())),
-            ("timestamps", flag(self.timestamps || self.until.is_some())),
+            ("timestamps", flag(self.timestamps || self.format(needs_order).hides_timestamps)),
             ("tailLines", &tail),
             ("sinceTime", &since),
             (ALL_RUNS, flag(log.has_earlier_runs)),
@@ -286,40 +318,33 @@ impl LogOptions {
         with_query(log.path.clone(), &query)
     }
 
-    /// Returns whether the server gave the log. Other errors, such as a closed output, end the command.
-    async fn print_or_warn(&self, stack: &Stack<'_>, log: &Log, path: &str) -> Result<bool> {
-        let mut print = |lines: &[u8]| output::bytes(&self.format(&log.prefix, lines));
-        let Err(error) = read_lines(stack.session, path, &mut print).await else { return Ok(true) };
+    async fn print_as_received(&self, stack: &Stack<'_>, log: &Log, path: &str) -> Result<()> {
+        let Some(mut received) = open_or_warn(stack, log, path).await? else { return Ok(()) };
 
-        let status = error.downcast::<Status>()?;
-        notice!("Warning: {}{}", log.prefix, status.message);
-        Ok(false)
-    }
-
-    fn format(&self, prefix: &str, lines: &[u8]) -> Vec<u8> {
-        let mut text = Vec::with_capacity(lines.len());
-        for line in lines.split_inclusive(|byte| *byte == b'\n') {
-            let line = line.strip_suffix(b"\n").unwrap_or(line);
-            let stamp = &line[..memchr::memchr(b' ', line).map_or(0, |space| space + 1)];
-            let time = || str::from_utf8(stamp).ok()?.trim_end().parse::<Timestamp>().ok();
-            if self.until.is_some_and(|until| time().is_some_and(|time| time > until)) {
-                continue;
-            }
-
-            text.extend_from_slice(prefix.as_bytes());
-            let mut rest = line;
-            if self.until.is_some() && !self.timestamps && !stamp.is_empty() {
-                // Docker repeats the timestamp before each 16 KiB of a long line.
-                while let Some(start) = memchr::memmem::find(rest, stamp) {
-                    text.extend_from_slice(&rest[..start]);
-                    rest = &rest[start + stamp.len()..];
-                }
-            }
-            text.extend_from_slice(rest);
-            text.push(b'\n');
+        let format = self.format(false);
+        while let Some(lines) = received.try_next().await? {
+            output::bytes(&format.apply(&log.prefix, &lines))?;
         }
-        text
+        Ok(())
     }
+
+    fn format(&self, needs_order: bool) -> Format {
+        Format {
+            hides_timestamps: !self.timestamps && (needs_order || self.until.is_some()),
+            until: self.until.map(timestamp_of),
+        }
+    }
+}
+
+/// Returns `None` if the server does not give the log. Other errors end the command.
+async fn open_or_warn(stack: &Stack<'_>, log: &Log, path: &str) -> Result<Option<Lines>> {
+    let status = match open_log(stack.session, path).await {
+        Ok(lines) => return Ok(Some(lines)),
+        Err(error) => error.downcast::<Status>()?,
+    };
+
+    notice!("Warning: {}{}", log.prefix, status.message);
+    Ok(None)
 }
 
 /// Lists the pods of the services and of their scheduled commands, the oldest of each service first. The
@@ -344,22 +369,14 @@ mod tests {
     use super::*;
     use crate::cli::ctl::stack::process::parse_later_flags;
 
-    fn formatted(flags: &[&str], log: &str) -> String {
-        let flags = Vec::from_iter(flags.iter().map(|flag| (*flag).to_owned()));
-        let options: LogOptions = parse_later_flags("logs", &flags);
-        String::from_utf8(options.format("web | ", log.as_bytes())).unwrap()
-    }
-
     #[test]
-    fn each_line_gets_a_prefix_and_an_end() {
-        assert_eq!(formatted(&[], "one\n\ntwo"), "web | one\nweb | \nweb | two\n");
-    }
+    fn only_the_timestamps_that_the_command_adds_are_hidden() {
+        let hides = |flags: &[&str], needs_order| {
+            let flags = Vec::from_iter(flags.iter().map(|flag| (*flag).to_owned()));
+            parse_later_flags::<LogOptions>("logs", &flags).format(needs_order).hides_timestamps
+        };
 
-    #[test]
-    fn until_leaves_out_later_lines_and_the_timestamps_that_it_needs() {
-        let early = "2026-01-31T11:00:00.000000001Z";
-        let log = format!("{early} a long{early}  line\n2026-01-31T13:00:00.000000000Z late\n");
-        assert_eq!(formatted(&["--until", "2026-01-31T12:00:00Z"], &log), "web | a long line\n");
-        assert!(formatted(&["-t", "--until", "2026-01-31T12:00:00Z"], &log).contains(early));
+        assert!(hides(&[], true) && hides(&["--until", "1h"], false));
+        assert!(!hides(&[], false) && !hides(&["-t", "--until", "1h"], true));
     }
 }
