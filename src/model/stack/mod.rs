@@ -17,6 +17,7 @@
 //! | [`undo`] | the data that is kept of earlier revisions |
 //! | [`staging`] | stacks that are copies of others |
 //! | [`pods`] | whether a service's pods run, crash or have ended |
+//! | [`restarts`] | the delays before a service is restarted |
 
 pub(crate) mod claims;
 pub(crate) mod data;
@@ -32,6 +33,7 @@ pub(crate) mod operation;
 pub(crate) mod parts;
 pub(crate) mod pods;
 pub(crate) mod requests;
+pub(crate) mod restarts;
 pub(crate) mod schedule;
 pub(crate) mod staging;
 pub(crate) mod system_paths;

@@ -143,6 +143,12 @@ pub(crate) fn is_backing_off(pod: &Pod) -> bool {
     waiting(pod).is_some_and(|(reason, _)| reason == "CrashLoopBackOff")
 }
 
+/// Whether the pod's container has exited, and will start again. Only a long delay counts as backing off.
+pub(crate) fn is_restarting(pod: &Pod) -> bool {
+    let has_exited = phase(pod) == "Running" && terminated(pod).is_some();
+    is_backing_off(pod) || (has_exited && exit_code_if_final(pod).is_none())
+}
+
 pub(crate) fn restart_policy(pod: &Pod) -> Option<Restart> {
     Restart::parse(pod.annotation(RESTART)?)
 }

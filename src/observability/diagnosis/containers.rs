@@ -1,13 +1,16 @@
 //! Why a container does not start, keeps ending, or is not ready.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::inventory::{GRACE_SECONDS, Inventory, Item, SETTLE_SECONDS, last_seen};
 use super::{images, messages};
 use crate::model::finding::{ContainerLog, Finding, ctl_command};
+use crate::model::stack::restarts;
 use crate::model::view::pods::{ContainerSpec, ContainerStatus, Exit, PodBody, Probe, Waiting};
+use crate::object::annotations::STACK_LABEL;
 use crate::object::lifecycle::{Interruption, RESTARTED_CONDITION};
 use crate::object::time;
 use crate::stdx::encoding::text::shell_word;
@@ -16,6 +19,8 @@ use crate::stdx::encoding::text::shell_word;
 pub(super) const RECENT_EXIT_SECONDS: i64 = 5 * 60;
 /// Fewer restarts are common while an application waits for its database.
 const CRASH_LOOP_RESTARTS: i64 = 3;
+/// A stack's service restarts much sooner, so its restarts must also have taken this long.
+const CRASH_LOOP_TIME: Duration = Duration::from_secs(20);
 /// The node waits this long before a restart, and then twice as long each time, up to the maximum.
 const BACKOFF_SECONDS_MIN: i64 = 10;
 const BACKOFF_SECONDS_MAX: i64 = 5 * 60;
@@ -239,7 +244,15 @@ impl Container<'_> {
         let waiting =
             (BACKOFF_SECONDS_MIN << doublings) + (restarts - doublings) * BACKOFF_SECONDS_MAX;
         let life = self.inventory.age(created) - self.inventory.age(exit.finished_at);
-        if life <= attempts.saturating_add(waiting) {
+        let has_never_worked = match self.is_stack_service() {
+            true => {
+                let runs = u32::try_from(restarts + 1).unwrap_or(u32::MAX);
+                let life = duration(life.saturating_sub(SETTLE_SECONDS));
+                restarts::have_taken(runs, duration(run_seconds(exit) + 1), life)
+            }
+            false => life <= attempts.saturating_add(waiting),
+        };
+        if has_never_worked {
             return created;
         }
 
@@ -314,10 +327,25 @@ impl Container<'_> {
         Some(finding)
     }
 
+    /// Whether the exit of a stack's service needs no attention. It may have waited briefly for its database,
+    /// or be a worker that ends regularly and relies on its restart.
+    fn is_routine_in_stack(&self, exit: &Exit) -> bool {
+        let run = duration(run_seconds(exit));
+        let count = u32::try_from(self.restarts()).unwrap_or(u32::MAX);
+        let was_brief = !restarts::have_taken(count, run, CRASH_LOOP_TIME);
+        let is_regular = exit.exit_code == 0 && run >= restarts::GOOD_RUN;
+        self.is_stack_service() && (is_regular || (was_brief && self.started_at().is_some()))
+    }
+
+    fn is_stack_service(&self) -> bool {
+        !self.is_init && self.pod.metadata.labels.contains_key(STACK_LABEL)
+    }
+
     fn own_exit(&self, exit: &Exit) -> Option<Finding> {
         // One exit after a long run, as at a reboot, is repaired by the restart.
-        let is_looping =
-            self.restarts() >= CRASH_LOOP_RESTARTS && run_seconds(exit) < 2 * RECENT_EXIT_SECONDS;
+        let is_looping = self.restarts() >= CRASH_LOOP_RESTARTS
+            && run_seconds(exit) < 2 * RECENT_EXIT_SECONDS
+            && !self.is_routine_in_stack(exit);
         let is_backing_off = self.status.state.waiting.reason == "CrashLoopBackOff";
         if !is_looping && !is_backing_off && self.pod.pod().spec.restart_policy != "Never" {
             return None;
@@ -448,6 +476,10 @@ fn run_seconds(exit: &Exit) -> i64 {
     let times = exit.started_at.zip(exit.finished_at);
     // The start of a very short run can be recorded after its end.
     times.map_or(0, |(start, end)| end.as_second() - start.as_second()).max(0)
+}
+
+fn duration(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.max(0).unsigned_abs())
 }
 
 /// Returns the seconds after a container's start within which a probe must pass.

@@ -187,6 +187,22 @@ fn a_failing_pod_with_an_older_template_must_be_deleted() {
 }
 
 #[test]
+fn a_service_of_a_stack_may_end_regularly_or_wait_briefly_for_its_database() {
+    for (code, seconds, restarts, is_reported) in
+        [(0, 12, 500, false), (1, 12, 3, true), (1, 0, 6, false), (1, 0, 9, true), (0, 0, 9, true)]
+    {
+        let exit = json!({"exitCode": code, "startedAt": ago(seconds + 1), "finishedAt": ago(1)});
+        let mut pod = pod(json!({"state": {"running": {"startedAt": ago(1)}},
+            "lastState": {"terminated": exit}, "restartCount": restarts}));
+        let reason = if code == 0 { "ProgramEnds" } else { "ContainerExits" };
+        assert!(reasons(std::slice::from_ref(&pod)).contains(reason));
+
+        pod["metadata"]["labels"] = json!({crate::object::annotations::STACK_LABEL: "shop"});
+        assert_eq!(reasons(&[pod]).contains(reason), is_reported, "{code} after {seconds}s");
+    }
+}
+
+#[test]
 fn a_crash_loop_keeps_the_time_at_which_it_began() {
     let since = |restarts: i64, others: &[Value]| {
         let mut pod = crashed(1, 3);

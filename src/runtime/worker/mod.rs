@@ -572,6 +572,12 @@ impl Worker {
     }
 
     fn back_off(&mut self, name: &str, delay: Duration) {
+        // Only a stack's service has shorter delays. They are no sign of a crash loop, so it shows as
+        // terminated, and raises no alert.
+        if delay < plan::RESTART_DELAY.min(self.kubelet.options.max_container_restart_period) {
+            return;
+        }
+
         let pod = self.model.long_name();
         let message = format!(
             "back-off {} restarting failed container={name} pod={pod}",

@@ -10,6 +10,7 @@ use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
 use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods::{self, Counts, Health, condition_of, has_condition};
+use crate::model::stack::restarts;
 use crate::model::stack::schedule::is_scheduled;
 use crate::object::annotations::{Restart, TRIAL, trial_duration, trial_ports};
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
@@ -23,8 +24,9 @@ pub(in crate::stacks) const SETTLE_TIME: Duration = Duration::from_secs(10);
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// After a crash, a container must also outlast its previous run, up to this time.
 const PREVIOUS_RUN_MAX: Duration = Duration::from_secs(50);
-/// With the node's back-off, these take over a minute. An application often crashes until its database is up.
+/// An application often crashes until its database is up, so it gets both these restarts and this time.
 const RESTARTS_MAX: u32 = 4;
+const CRASH_TIME_MAX: Duration = Duration::from_secs(60);
 /// The deadline of a workload that has no `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: u64 = 600;
 /// How long to wait for the automatic rollback of an overdue update. A first deployment is never rolled back.
@@ -177,9 +179,8 @@ impl Planner<'_> {
         let progressing = condition_of(workload, "Progressing");
         let rolls_back = annotation(workload, AUTO_ROLLBACK) == "true"
             && progressing["reason"] != "NewReplicaSetAvailable";
-        if let Some(text) =
-            current.iter().find_map(|pod| crash(workload, pod)).filter(|_text| !rolls_back)
-        {
+        let failure = current.iter().find_map(|pod| crash(workload, pod, self.has_settled(pod)));
+        if let Some(text) = failure.filter(|_text| !rolls_back) {
             return State::new(Phase::Failed, text);
         }
         if is_scheduled(workload) && counts.is_ready() {
@@ -300,12 +301,15 @@ impl Planner<'_> {
         let mut keeps_running = !current.is_empty() || has_no_pods;
 
         for pod in current.iter().filter(|pod| pods::exit_code_if_final(pod).is_none()) {
-            let crash = pods::previous_run(pod).filter(|run| run.exit_code != 0);
-            let crashed_after = crash.and_then(pods::run_time).unwrap_or_default();
-            keeps_running &=
-                self.has_run_for(pod, SETTLE_TIME + crashed_after.min(PREVIOUS_RUN_MAX));
+            keeps_running &= self.has_settled(pod);
         }
         keeps_running
+    }
+
+    fn has_settled(&mut self, pod: &Pod) -> bool {
+        let crash = pods::previous_run(pod).filter(|run| run.exit_code != 0);
+        let crashed_after = crash.and_then(pods::run_time).unwrap_or_default();
+        self.has_run_for(pod, SETTLE_TIME + crashed_after.min(PREVIOUS_RUN_MAX))
     }
 
     /// The node's clock may be wrong, so it counts only for a pod from before this deployment.
@@ -347,7 +351,7 @@ fn readiness(counts: &Counts, current: &[&Pod]) -> Option<String> {
 }
 
 /// Describes a pod that has failed for good, or that keeps crashing.
-fn crash(workload: &Value, pod: &Pod) -> Option<String> {
+fn crash(workload: &Value, pod: &Pod, has_settled: bool) -> Option<String> {
     if let Some(failure) = pods::failed_hook(pod) {
         return Some(failure);
     }
@@ -359,13 +363,29 @@ fn crash(workload: &Value, pod: &Pod) -> Option<String> {
     let policy = pods::restart_policy(pod);
     let has_limit = matches!(policy, Some(Restart::OnFailure(Some(_)) | Restart::Always(Some(_))))
         || workload["spec"]["backoffLimit"].as_i64().is_some_and(|limit| limit < i32::MAX.into());
-    if has_limit || !pods::is_backing_off(pod) || pods::restart_count(pod) < RESTARTS_MAX {
+    if has_limit || has_settled || !has_used_up_restarts(pod) {
         return None;
     }
 
     let code = pods::previous_run(pod)?.exit_code;
     let advice = if code == 0 { "; if it runs once, set restart: \"no\"" } else { "" };
     Some(format!("keeps exiting with code {code}, and is still being restarted{advice}"))
+}
+
+/// Whether a container has failed again after all the restarts that a deployment waits for.
+fn has_used_up_restarts(pod: &Pod) -> bool {
+    let Some(last) = pods::previous_run(pod) else { return false };
+    let run = pods::run_time(last);
+
+    // A container that fails after a longer run is restarted at once, and is never seen to back off.
+    let slow_crashes = restarts::GOOD_RUN..SETTLE_TIME + PREVIOUS_RUN_MAX;
+    let crashes_slowly = last.exit_code != 0 && run.is_some_and(|run| slow_crashes.contains(&run));
+
+    // The current run may yet succeed.
+    let failed = pods::restart_count(pod).saturating_sub(u32::from(pods::is_running(pod)));
+    (pods::is_backing_off(pod) || crashes_slowly)
+        && failed >= RESTARTS_MAX
+        && run.is_none_or(|run| restarts::have_taken(failed, run, CRASH_TIME_MAX))
 }
 
 #[cfg(test)]
@@ -394,7 +414,32 @@ mod tests {
             (pod("", backing_off(), 4), true),
             (pod("on-failure:9", backing_off(), 4), false),
         ] {
-            assert_eq!(crash(&Value::Null, &pod).is_some(), has_failed, "{pod:?}");
+            assert_eq!(crash(&Value::Null, &pod, false).is_some(), has_failed, "{pod:?}");
+        }
+    }
+
+    #[test]
+    fn a_service_may_crash_for_a_minute_however_quickly_it_is_restarted() {
+        let running = json!({"running": {}});
+        let backing_off = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+
+        for (state, code, seconds, restarts, has_failed) in [
+            (&backing_off, 1, 0, 9, false),
+            (&backing_off, 1, 0, 10, true),
+            (&running, 1, 0, 50, false),
+            (&running, 1, 15, 4, false),
+            (&running, 1, 15, 5, true),
+            (&running, 0, 15, 50, false),
+        ] {
+            let last = json!({"exitCode": code, "startedAt": "2026-01-01T00:00:00Z",
+                "finishedAt": format!("2026-01-01T00:00:{seconds:02}Z")});
+            let status = json!({"state": state, "lastState": {"terminated": last},
+                "restartCount": restarts});
+            let pod = json!({"metadata": {}, "status": {"containerStatuses": [status]}});
+            let pod = Pod::from_value(pod).unwrap();
+
+            assert_eq!(crash(&Value::Null, &pod, false).is_some(), has_failed, "{pod:?}");
+            assert_eq!(crash(&Value::Null, &pod, true), None);
         }
     }
 }

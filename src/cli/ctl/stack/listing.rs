@@ -152,7 +152,7 @@ struct Row<'a> {
 impl Row<'_> {
     fn is_up(&self) -> bool {
         self.pod.is_some_and(|pod| {
-            !is_one_off(pod) && (pods::is_running(pod) || pods::is_backing_off(pod))
+            !is_one_off(pod) && (pods::is_running(pod) || pods::is_restarting(pod))
         })
     }
 

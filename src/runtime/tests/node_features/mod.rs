@@ -17,6 +17,7 @@ mod restart_all;
 mod shims;
 mod shutdown;
 mod sidecars;
+mod stack_restarts;
 mod static_pods;
 mod trial;
 mod upstream_defaults;

@@ -3,6 +3,7 @@
 //! All rules for start order, restarts, backoff and termination are in this pure function, so a test can
 //! check any state. The worker only executes the plan.
 
+mod backoff;
 mod interruption;
 mod rounds;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use self::backoff::{back_off, back_off_as_docker, is_service};
 use self::rounds::Exit;
 use crate::model::stack::pods::{is_pre_start_step, is_true, last_interruption};
 use crate::object::annotations::{ENDED_CONDITION, RESTART, Restart};
@@ -20,15 +22,10 @@ use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
 pub(crate) use super::attempt::attempt_of;
+pub use backoff::{RESTART_DELAY, RESTART_DELAY_MAX, RestartBackoff};
 pub(super) use interruption::{is_held, is_interrupted};
 pub(super) use rounds::{RESTARTING_ALL, Round, round_of};
 
-/// The initial CrashLoopBackOff delay (as upstream).
-pub const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// The maximum CrashLoopBackOff delay.
-pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
-/// The backoff is reset once a container has run for this long.
-pub const RESTART_BACKOFF_RESET: Duration = Duration::from_secs(600);
 /// The key of an operation on the whole pod, among keys that are otherwise container names.
 pub(super) const POD_KEY: &str = "";
 
@@ -69,15 +66,6 @@ pub enum FailedProbe {
     Liveness,
     /// The startup probe failed.
     Startup,
-}
-
-/// A container's restart backoff.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestartBackoff {
-    /// The current CrashLoopBackOff delay.
-    pub delay: Duration,
-    /// When the CrashLoopBackOff delay was set.
-    pub since: Timestamp,
 }
 
 /// The reason for terminating a whole pod.
@@ -142,7 +130,7 @@ pub enum Step {
         /// The failed probe that caused the kill, if any.
         because: Option<FailedProbe>,
     },
-    /// Report that a container is in CrashLoopBackOff.
+    /// Report that a container waits for its restart.
     BackOff {
         /// The container's name.
         name: String,
@@ -178,25 +166,6 @@ pub fn newest<'a>(
     name: &str,
 ) -> Option<&'a Container> {
     attempts.get(name).and_then(|list| list.last())
-}
-
-/// Checks CrashLoopBackOff. Returns the next backoff if the container may restart now; otherwise returns
-/// the current delay and the time it expires.
-pub fn back_off(
-    known: Option<RestartBackoff>,
-    finished_at: Timestamp,
-    now: Timestamp,
-) -> Result<RestartBackoff, (Duration, Timestamp)> {
-    let Some(known) = known.filter(|known| finished_at <= known.since + RESTART_BACKOFF_RESET)
-    else {
-        return Ok(RestartBackoff { delay: RESTART_DELAY, since: now });
-    };
-
-    let until = finished_at + known.delay;
-    if now < until {
-        return Err((known.delay, until));
-    }
-    Ok(RestartBackoff { delay: (known.delay * 2).min(RESTART_DELAY_MAX), since: now })
 }
 
 /// Returns the attempt number for the next container of this name.
@@ -362,10 +331,21 @@ fn back_off_after(
 ) -> Result<RestartBackoff, (Duration, Timestamp)> {
     // As upstream, a new image starts at once, and with the initial delay if it fails too.
     let name = exit.unit.name();
-    let has_new_image = newest(state.attempts, name).is_some_and(|one| is_outdated(exit.unit, one));
+    let last = newest(state.attempts, name);
+    let has_new_image = last.is_some_and(|one| is_outdated(exit.unit, one));
+    let known = state.restarts.get(name).filter(|_| !has_new_image).copied();
 
-    let known = state.restarts.get(name).filter(|_| !has_new_image);
-    back_off(known.copied(), exit.finished_at, state.now)
+    let Some(last) = last.filter(|_| is_service(state.model, exit.unit)) else {
+        return back_off(known, exit.finished_at, state.now);
+    };
+
+    // A run that a failed health check has ended resets nothing, so that it leads to a crash loop's alert.
+    let is_unhealthy = state.health.get(&last.id).is_some_and(|health| health.failed.is_some());
+    let started_at = match last.state {
+        State::Exited { started_at, .. } if !is_unhealthy => started_at,
+        _ => None,
+    };
+    back_off_as_docker(known, started_at, exit.finished_at, state.now)
 }
 
 fn is_terminating(state: &PodState<'_>) -> bool {

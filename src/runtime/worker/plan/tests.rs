@@ -169,6 +169,47 @@ fn restart_backoff_doubles_is_capped_and_resets() {
 }
 
 #[test]
+fn a_service_of_a_stack_has_the_delays_of_docker() {
+    let mut case = PlanTestCase::new(json!({"containers": [{"name": "a"}]}));
+    let labels = [(crate::object::annotations::STACK_LABEL.to_owned(), "shop".to_owned())];
+    Arc::make_mut(&mut case.model.pod).metadata.labels = Some(labels.into());
+
+    let mut delays = Vec::new();
+    for seconds in [1, 0, 9, 1, 1, 1, 1, 1, 1, 1, 1, 1, 10, 1] {
+        let started_at = Some(case.now);
+        case.now += Duration::from_secs(seconds);
+        let finished_at = case.now;
+        let exit = State::Exited { code: 1, started_at, finished_at, oom: false, error: "".into() };
+        case = case.with_container("a", exit);
+
+        case.now = case.plan().wake.unwrap();
+        delays.push(case.now.duration_since(finished_at).as_millis());
+        let Step::Start { restarts: Some(next), .. } = case.plan().steps[0].clone() else {
+            panic!("the delay must have ended");
+        };
+        case.restarts.insert("a".to_owned(), next);
+    }
+
+    let doubling = [100, 200, 400, 800, 1600, 3200, 6400, 12_800, 25_600, 51_200];
+    assert_eq!(delays, [&doubling[..], &[60_000, 60_000, 100, 200]].concat());
+
+    let started_at = Some(timestamp_at(0));
+    let killed = State::Exited {
+        code: 137,
+        started_at,
+        finished_at: case.now,
+        oom: false,
+        error: "".into(),
+    };
+    case = case.with_container("a", killed);
+    assert_eq!(case.planned_steps(), ["wait a 100ms"]);
+
+    let unhealthy = Health { failed: Some(FailedProbe::Liveness), ..Health::default() };
+    case.health.insert("a-14".to_owned(), unhealthy);
+    assert_eq!(case.planned_steps(), ["wait a 400ms"]);
+}
+
+#[test]
 fn containers_of_a_dead_sandbox_are_killed_before_it_is_recreated() {
     let mut case = PlanTestCase::new(json!({"containers": [{"name": "a"}]}))
         .with_container("a", running_state());

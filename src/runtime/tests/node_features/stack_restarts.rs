@@ -1,0 +1,53 @@
+//! Tests of the restarts of a stack's service.
+
+use super::docker_support::count_events;
+use super::*;
+use crate::object::annotations::STACK_LABEL;
+
+/// Starts the service `worker`.
+async fn start_service(fixture: &Fixture) -> SharedKubelet {
+    let pod = json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "worker", "namespace": "default", "labels": {STACK_LABEL: "shop"}},
+        "spec": {"nodeName": "n1", "containers": [{"name": "worker", "image": "app:1"}]}});
+    let target = Target::all(&core::Pod::gvr(), "default");
+    fixture.client.create(&target, pod, &WriteOptions::default()).await.unwrap();
+
+    let host = fixture.start_node_with_flags("");
+    fixture.wait_for_pod("worker", |pod| pod_phase(pod) == "Running").await;
+    host
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_ends_regularly_is_restarted_at_once_and_leaves_nothing_behind() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = start_service(&fixture).await;
+
+    for _ in 0..30 {
+        sleep_seconds(12).await;
+        fixture.engine.exit(&fixture.container_of("worker").unwrap(), 0);
+        sleep_seconds(1).await;
+        assert!(fixture.container_of("worker").is_some());
+    }
+
+    assert_eq!(count_events(&fixture, "BackOff"), 0);
+    // The sandbox, and the ten runs whose logs are kept.
+    assert_eq!(fixture.engine.containers().len(), 11);
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_is_in_a_crash_loop_once_its_delay_has_reached_ten_seconds() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = start_service(&fixture).await;
+
+    for _ in 0..8 {
+        fixture.wait_until(|fixture| fixture.container_of("worker").is_some()).await;
+        assert_eq!(count_events(&fixture, "BackOff"), 0);
+        fixture.engine.exit(&fixture.container_of("worker").unwrap(), 1);
+    }
+
+    let reason = |pod: &Value| first_container_status(pod)["state"]["waiting"]["reason"].clone();
+    let pod = fixture.wait_for_pod("worker", |pod| reason(pod) == "CrashLoopBackOff").await;
+    assert_eq!(first_container_status(&pod)["restartCount"], 7);
+    host.tasks.shutdown().await;
+}
