@@ -133,6 +133,17 @@ pub(super) fn to_engine_container(found: models::ContainerInspectResponse) -> Re
     })
 }
 
+/// Converts the entry in a list of a container that Docker is still starting.
+pub(super) fn to_starting_container(summary: models::ContainerSummary) -> Container {
+    Container {
+        id: summary.id.unwrap_or_default(),
+        labels: summary.labels.unwrap_or_default().into_iter().collect(),
+        image_id: summary.image_id.unwrap_or_default(),
+        created_at: Timestamp::from_second(summary.created.unwrap_or(0)).unwrap_or_default(),
+        state: State::Created,
+    }
+}
+
 fn container_state(state: models::ContainerState, created_at: Timestamp) -> State {
     let started_at = parse_timestamp(state.started_at.as_deref());
     let finished_at = parse_timestamp(state.finished_at.as_deref());

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters as query;
 use bollard::{ClientVersion, Docker};
 use bytes::Bytes;
@@ -56,6 +57,8 @@ const IMAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent inspect requests while listing containers.
 const CONCURRENT_INSPECTS_MAX: usize = 8;
+/// How long a list waits for the details of a container that has not started yet.
+const STARTING_INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backoff for polling the state of an exec.
 const EXIT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
 /// Docker's detach key sequence. It cannot be disabled, and the default would swallow ctrl-p, so it is
@@ -121,6 +124,18 @@ impl DockerEngine {
     /// Returns a client with a different timeout.
     async fn client_with_timeout(&self, timeout: Duration) -> Result<Docker> {
         Ok(self.client().await?.with_timeout(timeout))
+    }
+
+    /// Inspects a container of a list. Docker answers nothing about a container while it starts it, so a
+    /// start that hangs would otherwise hold up the list, and with it every pod.
+    async fn inspect_listed(&self, summary: ContainerSummary) -> Result<Container> {
+        let id = summary.id.clone().unwrap_or_default();
+        if summary.state != Some(ContainerSummaryStateEnum::CREATED) {
+            return self.inspect(&id).await;
+        }
+
+        let inspected = tokio::time::timeout(STARTING_INSPECT_TIMEOUT, self.inspect(&id)).await;
+        inspected.unwrap_or_else(|_| Ok(convert::to_starting_container(summary)))
     }
 
     /// Sends a signal to an exec's process group, if it is still running.
@@ -232,8 +247,8 @@ impl ContainerEngine for DockerEngine {
             .finish(client.list_containers(Some(options)).await)
             .map_err(convert::to_engine_error)?;
 
-        let inspect = |summary: bollard::models::ContainerSummary| async move {
-            match self.inspect(summary.id.as_deref().unwrap_or("")).await {
+        let inspect = |summary: ContainerSummary| async move {
+            match self.inspect_listed(summary).await {
                 Err(EngineError::NotFound(_)) => Ok(None),
                 other => other.map(Some),
             }
