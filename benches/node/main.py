@@ -22,11 +22,12 @@ from host import running_host
 from measure import FLUSH_SECONDS, Node, measure
 from on_docker import Clusterd, OneShim, Swarm
 from report import column, print_cap, print_cost
-from stack import PAUSE_IMAGE, SAMPLE_IMAGE, Stack
+from stack import PAUSE_IMAGE, SAMPLE_IMAGE, SERVICES, ComposeStack, Stack
 from upstream import Upstream
 
 STACKS = ["clusterd", "one-shim", "upstream", "swarm"]
 RUNTIMES = ["stock", "tuned"]
+WORKLOADS = ["replicas", "projects"]
 MAX_PODS = 110
 
 
@@ -52,6 +53,7 @@ def parse_options() -> argparse.Namespace:
         add("--flags", type=shlex.split, default=[], help="for clusterd server, as in --flags=--disable=logging")
 
     add = node.add_argument
+    add("--workloads", nargs="+", choices=WORKLOADS, default=WORKLOADS, help="default: %(default)s")
     add("--settle", type=int, default=120, metavar="SECONDS", help="wait before each rest (default: 120)")
     add("--rest", type=int, default=300, metavar="SECONDS", help="measure each size this long (default: 300)")
     node.set_defaults(run=measure_costs, pods=[20], stacks=STACKS, runtimes=RUNTIMES)
@@ -72,6 +74,8 @@ def parse_options() -> argparse.Namespace:
 
     if not all(0 <= pods <= MAX_PODS for pods in options.pods):
         node.error(f"--pods: from 0 to {MAX_PODS}")
+    if "projects" in options.workloads and any(pods % len(SERVICES) for pods in options.pods):
+        node.error(f"--pods: a multiple of {len(SERVICES)}, or add --workloads replicas")
     if options.settle < 0:
         node.error("--settle: 0 or more")
     if options.rest <= 0 or options.rest % FLUSH_SECONDS:
@@ -133,14 +137,22 @@ def start_alone(stack: Stack, runtime: str, images: bytes, work: Path, cleanup: 
 
 
 def measure_costs(options: argparse.Namespace, stacks: list[Stack], images: bytes, work: Path) -> None:
-    """Measures all stacks side by side."""
-    with ExitStack() as cleanup:
-        nodes = start_nodes(cleanup, stacks, options.runtimes, images, work)
-        for pods in sorted(set(options.pods)):
-            print(f"\n# {pods} pods: {options.settle} s to settle, then {options.rest} s at rest")
-            measure(nodes, pods, options.settle, options.rest)
+    """Measures all stacks side by side, on new nodes for each workload."""
+    for workload in options.workloads:
+        has_projects = workload == "projects"
+        able = [stack for stack in stacks if isinstance(stack, ComposeStack) or not has_projects]
+
+        with ExitStack() as cleanup:
+            nodes = start_nodes(cleanup, able, options.runtimes, images, work)
             for node in nodes:
-                print_cost(node)
+                if has_projects and isinstance(node.stack, ComposeStack):
+                    node.compose = node.stack
+
+            for pods in sorted(set(options.pods)) if nodes else []:
+                print(f"\n# {pods} pods as {workload}: {options.settle} s to settle, then {options.rest} s at rest")
+                measure(nodes, pods, options.settle, options.rest)
+                for node in nodes:
+                    print_cost(node)
 
 
 def search_caps(options: argparse.Namespace, stacks: list[Stack], images: bytes, work: Path) -> None:

@@ -7,7 +7,7 @@ from cgroup import Memory
 from errors import HostError
 from host import Host
 from processes import Program, programs
-from stack import Stack
+from stack import SERVICES, ComposeStack, Stack
 
 # Linux writes a dirty page after 30 s by default. Flushing as often keeps a machine that waits longer
 # from hiding writes.
@@ -75,6 +75,9 @@ class Node:
     stack: Stack
     host: Host
     costs: list[Cost] = field(default_factory=list)
+    # The stack again, if the pods are services of Compose projects instead of replicas of one workload.
+    compose: ComposeStack | None = None
+    projects: int = 0
 
     def read(self) -> Reading:
         """Flushes the disk and takes a reading."""
@@ -91,13 +94,19 @@ class Node:
         if running != pods:
             raise HostError(f"{self.name}: {running} of {pods} pods run")
 
-        ready = self.stack.ready(self.host)
+        ready = self.compose.ready_services(self.host) if self.compose else self.stack.ready(self.host)
         if ready != pods:
             raise HostError(f"{self.name}: {ready} of {pods} pods are ready")
 
     def scale(self, pods: int) -> None:
         """Starts pods until this many are ready."""
-        self.stack.scale(self.host, pods)
+        if self.compose:
+            while self.projects * len(SERVICES) < pods:
+                self.projects += 1
+                self.compose.deploy_project(self.host, f"project{self.projects}")
+        else:
+            self.stack.scale(self.host, pods)
+
         self.host.retry(lambda: self.check(pods))
 
     def grow(self, pods: int) -> Interval:

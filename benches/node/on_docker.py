@@ -1,10 +1,11 @@
 """The stacks that run on Docker Engine: clusterd and Swarm."""
 
+import json
 import subprocess
 from dataclasses import dataclass
 
 from host import ADDRESS, Host
-from stack import RUNTIME, SAMPLE_IMAGE, SURGE, is_at_least, missing, version
+from stack import RUNTIME, SAMPLE_IMAGE, SURGE, compose_file, is_at_least, missing, version
 from workload import KUBECONFIG, KubernetesWorkload
 
 ENGINE = ["dockerd", *RUNTIME]
@@ -72,6 +73,15 @@ class Clusterd(KubernetesWorkload):
         )
         self.deploy(host)
 
+    def deploy_project(self, host: Host, name: str) -> None:
+        """See ComposeStack."""
+        self.ctl(host, "stack", "deploy", name, "--detach", "--compose-file=-", stdin=compose_file(SAMPLE_IMAGE))
+
+    def ready_services(self, host: Host) -> int:
+        """See ComposeStack."""
+        deployments = json.loads(self.ctl(host, "get", "--raw", "/apis/apps/v1/deployments"))["items"]
+        return sum(deployment["status"].get("readyReplicas", 0) for deployment in deployments)
+
 
 class OneShim(Clusterd):
     """The same with one shim for all containers."""
@@ -87,6 +97,11 @@ class OneShim(Clusterd):
         if not is_at_least("dockerd", FIRST_DOCKER_WITH_SHARED_SHIMS):
             return f"containers share no shim before Docker {FIRST_DOCKER_WITH_SHARED_SHIMS}, even in a pod"
         return None
+
+
+def sample_image_id(host: Host) -> str:
+    """Given a name instead of an ID, each task of Swarm would first ask a registry."""
+    return host.run("docker", "inspect", "--format={{.Id}}", SAMPLE_IMAGE).decode().strip()
 
 
 class Swarm:
@@ -106,10 +121,17 @@ class Swarm:
         start_engine(host, images)
         host.run("docker", "swarm", "init", f"--advertise-addr={ADDRESS}")
 
-        # Given a name instead of an ID, each task would first ask a registry.
-        image = host.run("docker", "inspect", "--format={{.Id}}", SAMPLE_IMAGE).decode().strip()
         options = ["--detach", "--no-resolve-image", "--name=sample", "--replicas=0"]
-        host.run("docker", "service", "create", *options, image)
+        host.run("docker", "service", "create", *options, sample_image_id(host))
+
+    def deploy_project(self, host: Host, name: str) -> None:
+        """See ComposeStack. Swarm gives each project an overlay network."""
+        options = ["--resolve-image=never", "--compose-file=-"]
+        host.run("docker", "stack", "deploy", *options, name, stdin=compose_file(sample_image_id(host)))
+
+    def ready_services(self, host: Host) -> int:
+        """See ComposeStack."""
+        return host.run("docker", "service", "ls", "--format={{.Replicas}}").split().count(b"1/1")
 
     def scale(self, host: Host, replicas: int) -> None:
         host.run("docker", "service", "scale", "--detach", f"sample={replicas}")

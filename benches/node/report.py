@@ -14,12 +14,13 @@ def print_cost(node: Node) -> None:
     """Prints a node's cost at its present size, after each program's part."""
     cost = node.costs[-1]
     memory = cost.typical.memory
+    size = f"{node.projects} stacks" if node.compose else f"{cost.pods} pods"
 
     print(f"\n{node.name:<28} processes  anonymous MiB  % of a core")
     for name, program in sorted(cost.typical.programs.items(), key=lambda item: -item[1].anonymous):
         percent = 100 * cost.rest.cores(name)
         print(f"  {name:<26} {program.processes:9} {program.anonymous:14.1f} {percent:12.2f}")
-    print(f"RESULT {node.name}, {cost.pods} pods: {memory}")
+    print(f"RESULT {node.name}, {size}: {memory}")
 
     figures = {
         "memory | MiB": memory.total,
@@ -31,7 +32,7 @@ def print_cost(node: Node) -> None:
         figures["CPU to start them | s"] = cost.start_cpu_seconds
 
     for name, value in figures.items():
-        print(f"FIGURE {cost.pods} pods: {name} | {column(node.stack, node.host.is_tuned)} | {value:.2f}")
+        print(f"FIGURE {size}: {name} | {column(node.stack, node.host.is_tuned)} | {value:.2f}")
 
 
 def print_cap(title: str, search: Search, cap: int) -> None:

@@ -1,9 +1,10 @@
 """What the benchmark needs of a container platform."""
 
+import json
 import re
 import shutil
 import subprocess
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from host import Host
 
@@ -13,6 +14,8 @@ PAUSE_IMAGE = "clusterd.invalid/pause:0.1.0"
 RUNTIME = ["containerd", "containerd-shim-runc-v2", "runc"]
 # A rollout starts this many replicas before it stops as many.
 SURGE = 5
+# The services of each Compose project.
+SERVICES = ["web", "worker"]
 
 
 class Stack(Protocol):
@@ -40,6 +43,23 @@ class Stack(Protocol):
 
     def ready(self, host: Host) -> int:
         """How many replicas its API reports as ready."""
+
+
+@runtime_checkable
+class ComposeStack(Protocol):
+    """A Stack that also runs Compose projects."""
+
+    def deploy_project(self, host: Host, name: str) -> None:
+        """Deploys the project of compose_file, without waiting for it."""
+
+    def ready_services(self, host: Host) -> int:
+        """How many services of all projects its API reports as ready."""
+
+
+def compose_file(image: str) -> bytes:
+    """A project whose services have one replica each."""
+    services = {name: {"image": image, "environment": {"SAMPLE_VERSION": name}} for name in SERVICES}
+    return json.dumps({"services": services}).encode()
 
 
 def missing(programs: list[str]) -> str | None:
