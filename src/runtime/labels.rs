@@ -26,3 +26,9 @@ pub const IMAGE: &str = "io.clusterd.image";
 pub(crate) const GRACE: &str = "io.clusterd.grace-seconds";
 /// Present if the mounts that ask for it are recursively read-only.
 pub(crate) const RECURSIVE_READ_ONLY: &str = "io.clusterd.recursive-read-only";
+/// The group of a sandbox that shares a shim with other pods.
+pub(crate) const SHIM_GROUP: &str = "io.clusterd.shim-group";
+/// The workload of such a sandbox's pod, such as `Deployment/web`.
+pub(crate) const WORKLOAD: &str = "io.clusterd.workload";
+/// The uid of that pod's controller, or else the pod's own.
+pub(crate) const CONTROLLER: &str = "io.clusterd.controller";

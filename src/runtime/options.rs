@@ -190,7 +190,7 @@ pub(super) mod tests {
             ("--shutdown-grace-period-by-pod-priority high=1m", "PRIORITY=DURATION"),
             ("--shutdown-grace-period-by-pod-priority 0=1m,0=2m", "0 is given twice"),
             ("--shutdown-grace-period-by-pod-priority 0=1m --shutdown-grace-period 1m", "replaces"),
-            ("--shim-grouping all", "possible values: pod, node"),
+            ("--shim-grouping all", "possible values: pool, pod, node"),
             ("--resolv-conf /no/such/file", "--resolv-conf /no/such/file: No such file"),
             ("--eviction-hard memory.available>1Gi", "SIGNAL<AMOUNT"),
             ("--eviction-hard memory.free<1Gi", "use one of memory.available, nodefs.available"),

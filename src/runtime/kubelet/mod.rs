@@ -163,7 +163,7 @@ impl Node {
             machine,
         };
 
-        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, storage_dir, informers.of()));
+        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, storage_dir, informers));
         static_pods::merge_pod_sources(&kubelet, &api_pods);
 
         let container_logs = ContainerLogs::new(kubelet.pods.clone());

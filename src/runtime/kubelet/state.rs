@@ -9,10 +9,11 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::model::confinement;
 use crate::model::container_logs::ContainerLogs;
 use crate::model::health_checks::HostHealth;
 use crate::object::quantity::Quantity;
-use crate::reconcile::{EventType, Informer};
+use crate::reconcile::{EventType, Informer, Informers};
 use crate::runtime::cgroups::CgroupManager;
 use crate::runtime::credentials::NodeCredentials;
 use crate::runtime::devices::DeviceManager;
@@ -22,7 +23,7 @@ use crate::runtime::node::cri_logs::CriLogs;
 use crate::runtime::node::resources::allocatable;
 use crate::runtime::options::KubeletOptions;
 use crate::runtime::pod::env::DownwardNodeInfo;
-use crate::runtime::pod::shims::{NodeShim, ShimGrouping};
+use crate::runtime::pod::shims::{ShimGrouping, Shims};
 use crate::runtime::server::streaming::first_attach::FirstAttaches;
 use crate::runtime::shutdown::ShutdownState;
 use crate::runtime::static_pods::StaticPods;
@@ -62,7 +63,7 @@ pub(in crate::runtime) struct Kubelet {
     pub engine_in_doubt: Notify,
     /// The ids of the containers that have ended while the engine did not answer.
     pub ended_containers: Mutex<BTreeSet<String>>,
-    pub node_shim: NodeShim,
+    pub shims: Shims,
     pub first_attaches: FirstAttaches,
     pub credentials: NodeCredentials,
     pub ephemeral_usage: Arc<EphemeralUsageCache>,
@@ -89,8 +90,10 @@ impl Kubelet {
         host: SharedHost,
         options: KubeletOptions,
         storage_dir: PathBuf,
-        cluster_nodes: Informer<core::Node>,
+        informers: &Informers,
     ) -> Self {
+        let confined = informers.selected(&format!("{}=true", confinement::LABEL), "");
+        let shims = Shims::new(options.shim_grouping, confined);
         let node_status_changed = Arc::new(Notify::new());
         let workers = Arc::new(PodRegistry::new(host.pods.clone(), host.clock.clone()));
 
@@ -104,11 +107,11 @@ impl Kubelet {
             static_pods: Arc::default(),
             volumes: Arc::new(VolumeManager::new(storage_dir)),
             workers,
-            cluster_nodes,
+            cluster_nodes: informers.of(),
             engine_features: Mutex::default(),
             engine_in_doubt: Notify::new(),
             ended_containers: Mutex::default(),
-            node_shim: NodeShim::default(),
+            shims,
             first_attaches: FirstAttaches::default(),
             credentials: NodeCredentials::default(),
             ephemeral_usage: Arc::default(),

@@ -15,8 +15,9 @@ use super::engine_watch::EngineUpdate;
 use super::orphans::{CleanupCandidates, list_pod_uids};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::runtime::engine::{Container, EngineEvent, EventKind};
+use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::pod::joined::{self, JOINED_LABEL};
+use crate::runtime::pod::shims;
 use crate::runtime::worker::{Event, Mailbox, Worker};
 use crate::runtime::{SharedKubelet, labels, static_pods};
 use crate::stdx::sort::StableSort;
@@ -74,6 +75,7 @@ impl SyncLoop {
     }
 
     fn dispatch_engine_event(&mut self, event: EngineEvent) {
+        self.kubelet.shims.observe_event(&event);
         if event.kind == EventKind::Died && joined::may_be_joined(&self.kubelet, &event.labels) {
             self.stop_stranded_pods();
         }
@@ -94,6 +96,13 @@ impl SyncLoop {
     }
 
     fn handle_relist(&mut self, all: Vec<Container>) {
+        self.kubelet.shims.observe_list(&all);
+        if self.containers.is_none() {
+            for left in all.iter().filter(|container| container.state == State::Created) {
+                self.kubelet.tasks.spawn_once("left start", shims::end_left_start(left.id.clone()));
+            }
+        }
+
         if all.iter().any(|container| container.labels.contains_key(JOINED_LABEL)) {
             self.stop_stranded_pods();
         }

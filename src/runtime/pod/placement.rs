@@ -11,17 +11,18 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use super::model::PodModel;
 use super::settings::{self, Ceiling};
 use super::shims::ShimGrouping;
+use super::shims::network_volumes::has_network_volume;
+use super::shims::seats::Workload;
 use crate::client::Target;
 use crate::object::container_settings::{ContainerSettings, OPEN_FILES_DEFAULT};
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
 use crate::runtime::engine::{Container, ContainerSpec, EngineError};
-use crate::runtime::{Host, Kubelet};
+use crate::runtime::{Host, Kubelet, labels};
 
 const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
 const RUNTIME_LABEL: &str = "io.clusterd.runtime";
-const SHIM_GROUP_LABEL: &str = "io.clusterd.shim-group";
 
 /// The kernel's highest limit of open files (`RLIMIT_NOFILE`).
 static OPEN_FILES_MAX: LazyLock<Option<i64>> = LazyLock::new(|| {
@@ -80,13 +81,7 @@ impl Placement {
             }
         };
 
-        let shim_group = match kubelet.options.shim_grouping {
-            ShimGrouping::Pod => None,
-            ShimGrouping::Node => {
-                kubelet.node_shim.next_group(&kubelet.config.name, &kubelet.engine_features.lock())
-            }
-        };
-
+        let shim_group = choose_shim_group(kubelet, model).await;
         Ok(Self {
             cgroup_parent: parent.unwrap_or_default(),
             runtime,
@@ -100,8 +95,13 @@ impl Placement {
             cgroup_parent: label(CGROUP_PARENT_LABEL),
             runtime: label(RUNTIME_LABEL),
             // A sandbox without a group has a shim of its own, which its id names.
-            shim_group: sandbox.labels.get(SHIM_GROUP_LABEL).unwrap_or(&sandbox.id).clone(),
+            shim_group: sandbox.labels.get(labels::SHIM_GROUP).unwrap_or(&sandbox.id).clone(),
         }
+    }
+
+    /// Returns the same placement with a shim for this pod alone.
+    pub(in crate::runtime) fn with_own_shim(&self) -> Self {
+        Self { shim_group: String::new(), ..self.clone() }
     }
 
     pub(in crate::runtime) fn cgroup_parent(&self) -> &str {
@@ -109,12 +109,12 @@ impl Placement {
     }
 
     fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
-        let labels = [
+        let all = [
             (CGROUP_PARENT_LABEL, &self.cgroup_parent),
             (RUNTIME_LABEL, &self.runtime),
-            (SHIM_GROUP_LABEL, &self.shim_group),
+            (labels::SHIM_GROUP, &self.shim_group),
         ];
-        let set = labels.into_iter().filter(|(_, value)| !value.is_empty());
+        let set = all.into_iter().filter(|(_, value)| !value.is_empty());
         set.map(|(name, value)| (name.to_owned(), value.clone()))
     }
 
@@ -137,7 +137,13 @@ impl Placement {
 
     /// Completes the sandbox's spec. The sandbox always uses the default OCI runtime, because the node
     /// configures its network namespace.
-    pub(in crate::runtime) fn apply_to_sandbox(&self, spec: &mut ContainerSpec) {
+    pub(in crate::runtime) fn apply_to_sandbox(&self, model: &PodModel, spec: &mut ContainerSpec) {
+        if !self.shim_group.is_empty() {
+            let Workload { name, controller, .. } = Workload::of(model);
+            spec.labels.insert(labels::WORKLOAD.to_owned(), name);
+            spec.labels.insert(labels::CONTROLLER.to_owned(), controller);
+        }
+
         spec.labels.extend(self.sandbox_labels());
         spec.cgroup_parent.clone_from(&self.cgroup_parent);
         spec.shim_group.clone_from(&self.shim_group);
@@ -173,6 +179,28 @@ impl Placement {
         spec.cgroup_parent.clone_from(&self.cgroup_parent);
         spec.shim_group = shim_group.unwrap_or_default();
     }
+}
+
+/// Returns the group of a new sandbox, or `None` if its pod gets a shim of its own.
+async fn choose_shim_group(kubelet: &Kubelet, model: &PodModel) -> Option<String> {
+    // An earlier attempt may have left a seat.
+    kubelet.shims.leave(model.pod.uid());
+
+    let scope = {
+        let features = kubelet.engine_features.lock();
+        let scope = format!("{}/{}", kubelet.config.name, features.containerd_revision);
+        features.has_shim_groups.then_some(scope)?
+    };
+
+    let may_share = match kubelet.options.shim_grouping {
+        ShimGrouping::Pod => false,
+        ShimGrouping::Node => true,
+        ShimGrouping::Pool => {
+            kubelet.shims.is_open_to(model.pod.namespace()).await
+                && !has_network_volume(model, &kubelet.volumes.records).await
+        }
+    };
+    may_share.then(|| kubelet.shims.place(model, &scope))
 }
 
 /// Returns the handler of a RuntimeClass, if Docker has a runtime of that name.

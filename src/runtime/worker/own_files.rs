@@ -55,6 +55,11 @@ impl Heritage {
     /// Undoes [`Self::pass_on`], if a kill came after it, before the unstarted container is removed.
     pub async fn take_back(&self, host: &Host) -> Result<()> {
         let Some(unstarted) = &self.unstarted else { return Ok(()) };
+        self.take_back_from(host, unstarted).await
+    }
+
+    /// Undoes [`Self::pass_on`] for a container whose program has not run.
+    pub async fn take_back_from(&self, host: &Host, unstarted: &str) -> Result<()> {
         exchange(host, unstarted, &self.stopped.id, |layer| {
             Ok(rustix::fs::getxattr(layer, INHERITED, &mut [0_u8; 1][..]).is_ok())
         })

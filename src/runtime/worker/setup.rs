@@ -18,7 +18,7 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::credentials::PodCredentials;
 use crate::runtime::csi::kubelet_dir;
-use crate::runtime::engine::{Container, EngineError, State};
+use crate::runtime::engine::{Container, ContainerSpec, EngineError, State};
 use crate::runtime::images::embedded;
 use crate::runtime::kubelet::families::host_port_warning;
 use crate::runtime::pod::config_cache::SyncTimeout;
@@ -27,6 +27,7 @@ use crate::runtime::pod::etc_files::{self, Resolver};
 use crate::runtime::pod::joined::{self, Joined, SHARED_MEMORY};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
+use crate::runtime::pod::shims::StartOutcome;
 use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{host_paths, rescue};
@@ -381,29 +382,47 @@ async fn create_sandbox(
     placement: &Placement,
     joined: &Joined,
 ) -> Result<Container, EngineError> {
-    let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
-    placement.apply_to_sandbox(&mut spec);
-    joined.apply(&mut spec);
+    let spec_for = |placement: &Placement| {
+        let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
+        placement.apply_to_sandbox(model, &mut spec);
+        joined.apply(&mut spec);
+        spec
+    };
 
-    let id = match kubelet.engine.create(&spec).await {
+    let spec = spec_for(placement);
+    let mut id = create_sandbox_container(kubelet, model, attempt, &spec).await?;
+    let outcome = kubelet.shims.start_sandbox(&*kubelet.engine, model, &spec, &id).await?;
+
+    if outcome == StartOutcome::Stuck {
+        kubelet.shims.leave(model.pod.uid());
+        kubelet.engine.remove(&id).await?;
+
+        let spec = spec_for(&placement.with_own_shim());
+        id = create_sandbox_container(kubelet, model, attempt, &spec).await?;
+        kubelet.engine.start(&id).await?;
+    }
+    kubelet.engine.inspect(&id).await
+}
+
+async fn create_sandbox_container(
+    host: &Host,
+    model: &PodModel,
+    attempt: u32,
+    spec: &ContainerSpec,
+) -> Result<String, EngineError> {
+    match host.engine.create(spec).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
-            embedded::load_pause_image(&*kubelet.engine).await?;
-            kubelet.engine.create(&spec).await?
+            embedded::load_pause_image(&*host.engine).await?;
+            host.engine.create(spec).await
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
-            remove_container_attempt(kubelet, model, labels::SANDBOX_NAME, attempt).await?;
-            kubelet.engine.create(&spec).await?
+            remove_container_attempt(host, model, labels::SANDBOX_NAME, attempt).await?;
+            host.engine.create(spec).await
         }
-        other => other?,
-    };
-
-    match spec.shim_group.is_empty() {
-        true => kubelet.engine.start(&id).await?,
-        false => kubelet.node_shim.start_sandbox(&*kubelet.engine, &id).await?,
+        other => other,
     }
-    kubelet.engine.inspect(&id).await
 }
 
 pub(super) async fn remove_container_attempt(

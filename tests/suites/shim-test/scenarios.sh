@@ -28,8 +28,17 @@ running_containers() { docker ps --quiet --no-trunc | sort; }
 status() { ctl get pod "$1" -o "jsonpath={.status.containerStatuses[0].$2}"; }
 pid_of() { docker inspect --format '{{.State.Pid}}' "$(status "$1" containerID | cut -d / -f 3)"; }
 shim_of() { awk '/^PPid/ { print $2 }' "/proc/$(pid_of "$1")/status"; }
-# by_grouping POD NODE: prints one of the two.
-by_grouping() { if [ "$GROUPING" = pod ]; then echo "$1"; else echo "$2"; fi; }
+
+expected_shims() {
+  case $GROUPING in
+    pool) echo $((PODS < 4 ? PODS : 4)) ;;
+    pod) echo "$PODS" ;;
+    node) echo 1 ;;
+  esac
+}
+
+# count_neighbours POD: the number of databases in its shim.
+count_neighbours() { pgrep --count --parent "$(shim_of "$1")" --full 'trap exit TERM'; }
 
 count_restarted() {
   ctl get pods -o 'jsonpath={range .items[*].status.containerStatuses[0]}{.ready} {.restartCount}{"\n"}{end}' |
@@ -59,7 +68,7 @@ expect_recovery() {
   for name in $(seq -f db%g "$PODS"); do await prints started ctl logs "$name"; done
   expect "no database ran twice" "$(find data -name '*.twice')" ''
   eventually "each database has one process" "$PODS" count_databases
-  eventually "no shim is left over" "$(by_grouping "$PODS" 1)" count_shims
+  eventually "no shim is left over" "$(expected_shims)" count_shims
 }
 
 expect_nothing_left() {
@@ -84,7 +93,7 @@ scenario_sharing() {
   local shim containerd=/proc/${PID_OF[containerd]}
   start_clusterd "$BIN" "$GROUPING"
   start_databases
-  expect "the number of shims" "$(count_shims)" "$(by_grouping "$PODS" 1)"
+  expect "the number of shims" "$(count_shims)" "$(expected_shims)"
   shim=/proc/$(shim_of db2)
   expect "the shim is in no pod's cgroup" "$(<"$shim/cgroup")" "$(<"$containerd/cgroup")"
   expect "its OOM score is containerd's plus one" "$(<"$shim/oom_score_adj")" $(($(<"$containerd/oom_score_adj") + 1))
@@ -102,10 +111,12 @@ scenario_sharing() {
 }
 
 scenario_crash() {
+  local victims
   start_clusterd "$BIN" "$GROUPING"
   start_databases
+  victims=$(count_neighbours db1)
   kill -KILL "$(shim_of db1)"
-  expect_recovery "$(by_grouping 1 "$PODS")"
+  expect_recovery "$victims"
   echo "containerd left $(grep -c 'had lost its shim' clusterd.log) containers running"
 }
 
@@ -192,11 +203,14 @@ scenario_regrouping() {
   containers=$(running_containers)
 
   stop clusterd
-  start_clusterd "$BIN" "$(by_grouping node pod)"
+  start_clusterd "$BIN" "$(if [ "$GROUPING" = pod ]; then echo pool; else echo pod; fi)"
   add_databases new1
   expect "a change of the flag replaces no container" "$(running_containers | grep -Fx "$containers")" "$containers"
   expect_working db1
 }
+
+# shellcheck source=tests/suites/shim-test/pool.sh
+. "$(dirname "$0")/pool.sh"
 
 declare -F "scenario_$2" >/dev/null || fail "no scenario $2; see scripts/shim-test --help"
 boot

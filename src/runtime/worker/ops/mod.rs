@@ -2,10 +2,10 @@
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
 mod compose;
+mod launch;
 
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,17 +17,13 @@ use super::health::PostStart;
 use super::kill::KillContainerOperation;
 use super::own_files::Heritage;
 use super::plan::{self, POD_KEY, Round};
-use super::setup::{
-    SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
-    try_remove_container,
-};
+use super::setup::{SandboxRequest, read_env_and_volume_inputs, set_up_pod, try_remove_container};
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker, hooks};
 use crate::object::annotations::STACK_LABEL;
 use crate::object::lifecycle::HOOK_TIME_MAX;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::cgroups::HugePageLimits;
 use crate::runtime::engine::{Container, ContainerSpec, EngineError, State};
 use crate::runtime::node::cri_logs;
 use crate::runtime::pod::config_cache::SyncTimeout;
@@ -37,7 +33,7 @@ use crate::runtime::pod::env_files::EnvFiles;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
-use crate::runtime::pod::{start_error, user};
+use crate::runtime::pod::user;
 use crate::runtime::server::streaming::first_attach::awaits_client;
 use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{anonymous, host_paths, rescue};
@@ -45,7 +41,6 @@ use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
-use crate::stdx::os::optional_io::or_log;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
 /// Timeout for the initial sync of the Service informer.
@@ -228,7 +223,7 @@ impl StartContainerOperation {
             permit = self.kubelet.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        let id = permit.run(self.create_and_start(&spec)).await?;
+        let id = permit.run(self.create_and_start(spec)).await?;
         let container = self.inspect_container(&id).await?;
 
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
@@ -369,88 +364,10 @@ impl StartContainerOperation {
         files.map_err(|error| self.config_error(error))
     }
 
-    /// Returns the cgroup that it has created. As with other pod cgroups, a failure stops no container.
-    async fn limit_huge_pages(&self, id: &str) -> Option<PathBuf> {
-        let Self { kubelet, model, unit, .. } = self;
-        if self.placement.cgroup_parent().is_empty() {
-            return None;
-        }
-
-        let limits = HugePageLimits::new(model, unit)?;
-        let are_requested = limits.are_requested();
-        let error = match kubelet.cgroups.limit_huge_pages(&model.pod, id, limits).await {
-            Ok(cgroup) => return Some(cgroup),
-            Err(error) => error.context("huge pages are not limited"),
-        };
-
-        kubelet.cgroups.warn_once(&error);
-        if are_requested {
-            let message = format!("{error:#}");
-            kubelet.pod_event(model, EventType::Warning, "HugePagesNotLimited", message);
-        }
-        None
-    }
-
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
         self.kubelet.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
         })
-    }
-
-    /// Creates and starts the container, and returns its id.
-    async fn create_and_start(&self, spec: &ContainerSpec) -> Result<String, StartError> {
-        let created = self.create_container(spec).await;
-        let id = created.map_err(|error| self.create_error(error))?;
-        self.record_event("Created", "Container created");
-        if let Some(heritage) = &self.heritage
-            && let Err(error) = heritage.pass_on(&self.kubelet, &id, &spec.image).await
-        {
-            self.record_failure(&format!("{error:#}"));
-        }
-
-        let Self { kubelet, model, unit, .. } = self;
-        let attached = kubelet.first_attaches.connect(kubelet, model, unit, &id).await;
-        attached
-            .map_err(|error| self.retryable_start_error("ContainerCreating", &error.to_string()))?;
-        let cgroup = self.limit_huge_pages(&id).await;
-
-        // A start in a frozen cgroup fails, which would count as an exit.
-        let _thawed = self.kubelet.volumes.readers.thawed(self.model.pod.uid()).await;
-        if let Err(error) = self.kubelet.engine.start(&id).await {
-            let message = start_error::without_values(&error.to_string(), &self.unit.spec);
-            self.record_failure(&message);
-            let mut failed = self.retryable_start_error("RunContainerError", &message);
-            failed.container = try_inspect(&self.kubelet, &id).await.map(Box::new);
-            // A container that failed to start counts as exited, so the restart backoff applies.
-            failed.retry = Some(self.kubelet.clock.now());
-
-            // The OCI runtime, which would remove the cgroup, may not have run. But after a timeout, Docker
-            // can still start the container, which then needs its limits.
-            let has_exited = plan::exit_code(failed.container.as_deref()).is_some();
-            if let Some(cgroup) = cgroup.filter(|_| has_exited) {
-                or_log(tokio::fs::remove_dir(&cgroup).await, &cgroup);
-            }
-            return Err(failed);
-        }
-
-        self.record_event("Started", "Container started");
-        Ok(id)
-    }
-
-    async fn create_container(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
-        match self.kubelet.engine.create(spec).await {
-            Err(EngineError::Conflict(_)) => {
-                remove_container_attempt(
-                    &self.kubelet,
-                    &self.model,
-                    self.unit.name(),
-                    self.attempt,
-                )
-                .await?;
-                self.kubelet.engine.create(spec).await
-            }
-            other => other,
-        }
     }
 
     async fn read_container_inputs(&self) -> Result<Snapshot, InputsError> {
@@ -572,6 +489,7 @@ async fn teardown(
     sandbox: Option<Container>,
 ) -> Result<(), TeardownError> {
     let uid = model.pod.uid();
+    kubelet.shims.leave(uid);
     if !model.host_network() {
         kubelet.network.detach(uid).await.map_err(TeardownError::Network)?;
     }
