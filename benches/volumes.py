@@ -102,6 +102,7 @@ class Round:
         self.executable = options.executable
         self.volume = volume
         self.directory = directory
+        self.is_first = True
         self.password = secrets.token_hex(32)
         self.repository = {"location": {"directory": str(directory / "clusterd")}, "password": self.password}
 
@@ -133,7 +134,9 @@ class Round:
                 "source": {"directory": str(self.volume), "scratch": scratch, "cgroups": cgroups},
                 "origin": {"namespace": "bench", "claim": "data", "handle": "data"},
             }
-            job = {"repository": self.repository, "volumes": [volume], "options": {"is_manual": True, "previous": []}}
+            options = {"is_manual": True, "is_first": self.is_first, "previous": []}
+            self.is_first = False
+            job = {"repository": self.repository, "volumes": [volume], "options": options}
             return str(json.loads(run_job(self.executable, {"backup": job}, progress))[0]["id"])
 
     def compare(self, number: int) -> dict[str, Cost]:

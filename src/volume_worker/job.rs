@@ -51,6 +51,8 @@ pub(crate) enum Job {
     Seed { repository: Repository },
     /// Results in all complete [`Backup`]s.
     List { repository: Repository },
+    /// Results in whether the repository has all these backups, and fails if it finds one incomplete.
+    Confirm { repository: Repository, ids: Vec<String> },
     /// Removes these backups, and the remains of the owner's interrupted ones. With `prune`, it also frees
     /// their space. No other job of this cluster may use the repository meanwhile. Results in false if
     /// another's lock was in the way.
@@ -94,6 +96,9 @@ pub(crate) struct BackupOptions {
     /// Read every file again, and accept the backup only if all of it can be read from the repository.
     #[serde(default)]
     pub read_back: bool,
+    /// The volumes have no backup yet, so the job need not look for one to build on.
+    #[serde(default)]
+    pub is_first: bool,
 }
 
 /// The first frame that a worker reads.

@@ -31,7 +31,10 @@ pub(crate) fn stop_backups() -> bool {
 }
 
 fn wait_for_shortage(job: &Job) -> BoxFuture<'static, ()> {
-    if !matches!(job, Job::Backup { .. } | Job::Check { .. } | Job::Forget { .. }) {
+    if !matches!(
+        job,
+        Job::Backup { .. } | Job::Confirm { .. } | Job::Check { .. } | Job::Forget { .. }
+    ) {
         return std::future::pending().boxed();
     }
 

@@ -55,6 +55,7 @@ fn run(job: Job, mut input: Input, output: &Output) -> anyhow::Result<Frame> {
         }
         Job::Seed { repository } => Frame::done(&restic::seed(&repository.password)?),
         Job::List { repository } => Frame::done(&restic::list(&repository)?),
+        Job::Confirm { repository, ids } => Frame::done(&restic::confirm(&repository, &ids)?),
         Job::Forget { repository, owner, ids, prune } => {
             Frame::done(&restic::forget(&repository, &owner, &ids, prune)?)
         }

@@ -128,6 +128,7 @@ pub(super) struct BackupJob<'a> {
     volumes: &'a [Member],
     labels: Vec<Label>,
     read_back: bool,
+    is_first: bool,
     output: &'a Output,
     progress: Progress,
 }
@@ -164,6 +165,7 @@ impl<'a> BackupJob<'a> {
             volumes,
             labels,
             read_back: options.read_back,
+            is_first: options.is_first,
             output,
             progress: Progress::default(),
         })
@@ -177,8 +179,8 @@ impl<'a> BackupJob<'a> {
         self.output.report(self.progress)?;
 
         let volumes = self.volumes;
-        let earlier = match self.read_back {
-            // An earlier snapshot may refer to lost data, so none is used as a parent.
+        // In a damaged repository, an earlier snapshot may refer to lost data, so none is used as a parent.
+        let earlier = match self.is_first || self.read_back {
             true => Vec::new(),
             false => snapshots::load_volumes(&self.restic, volumes)?,
         };
@@ -254,9 +256,7 @@ impl<'a> BackupJob<'a> {
     /// Turns the provisional snapshots into backups. This comes last, so that no volume gets a backup if
     /// another cannot be read.
     fn accept(&self, ids: &[String], time: Timestamp) -> Result<Vec<Backup>> {
-        for (label, id) in self.labels.iter().zip(ids) {
-            label.accept(&self.restic, id, time)?;
-        }
+        snapshots::accept(&self.restic, &self.labels, ids, time)?;
 
         let snapshots = snapshots::load_volumes(&self.restic, self.volumes)?;
         let mut backups = Vec::new();

@@ -21,6 +21,6 @@ mod view;
 
 pub(super) use backup::backup;
 pub(crate) use cache::CACHE_DIRECTORY;
-pub(super) use maintenance::{check, forget, list, rebuild_index};
+pub(super) use maintenance::{check, confirm, forget, list, rebuild_index};
 pub(super) use restore::{restore, test_restore};
 pub(super) use seed::seed;

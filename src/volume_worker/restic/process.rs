@@ -18,6 +18,8 @@ use crate::volume_worker::tree::At;
 
 /// A restore looks at the free space this often.
 const TICK: Duration = Duration::from_millis(50);
+/// For how long the first command of a job may do nothing. It is short, to find a dead server early.
+pub(super) const QUERY_PATIENCE: Duration = Duration::from_secs(60);
 /// The time that an interrupted restic gets to remove its lock.
 const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// With restic's backoff, this many failures of one request take 10 to 30 seconds.
@@ -66,20 +68,18 @@ pub(super) fn run(
     patience: Duration,
     observer: Observer<'_>,
 ) -> Result<()> {
+    let is_backup = command.get_args().next().is_some_and(|name| name == "backup");
     let mut process = Process::start(command)?;
     let mut complaints = Complaints { secrets, lines: VecDeque::new() };
 
-    if let Err(error) = process.follow(&mut complaints, patience, observer) {
+    if let Err(error) = process.follow(&mut complaints, patience, is_backup, observer) {
         process.interrupt();
         return Err(error);
     }
 
     match process.child.wait()? {
         status if status.success() => Ok(()),
-        status => {
-            let is_backup = command.get_args().next().is_some_and(|name| name == "backup");
-            Err(complaints.explain_exit(status, is_backup))
-        }
+        status => Err(complaints.explain_exit(status, is_backup)),
     }
 }
 
@@ -121,6 +121,7 @@ impl Process {
         &self,
         complaints: &mut Complaints<'_>,
         patience: Duration,
+        is_backup: bool,
         observer: Observer<'_>,
     ) -> Result<()> {
         let mut activity = Activity::new(self.child.id());
@@ -141,6 +142,10 @@ impl Process {
             if last_tick.elapsed() >= TICK {
                 last_tick = Instant::now();
                 let written = activity.measure();
+
+                // A volume's first backup follows no query, and prints nothing until the repository is open.
+                let is_opening = is_backup && activity.printed_bytes == 0;
+                let patience = if is_opening { patience.min(QUERY_PATIENCE) } else { patience };
                 if activity.has_stalled(patience) {
                     return Err(Error::Stalled(patience));
                 }

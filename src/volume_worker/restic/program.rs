@@ -11,7 +11,7 @@ use rustix::process::{self as system, Signal};
 use super::cache::{self, CACHE_DIRECTORY, Cache};
 use super::error::{Cause, Error, Result};
 use super::holder::Holder;
-use super::process::{self, Observer};
+use super::process::{self, Observer, QUERY_PATIENCE};
 use crate::stdx::os::files::memory_file;
 use crate::stdx::os::memory;
 use crate::volume_worker::job::{Location, Repository};
@@ -25,8 +25,7 @@ const THREADS_MAX: usize = 2;
 /// Deriving the repository's key alone takes 32 MiB, so a lower goal would only cost CPU time.
 const HEAP_GOAL_BYTES_MIN: u64 = 48 << 20;
 
-/// For how long a command may do nothing. A query starts most jobs, and so finds a dead server early.
-const QUERY_PATIENCE: Duration = Duration::from_secs(60);
+/// For how long a command other than a query may do nothing.
 const WORK_PATIENCE: Duration = Duration::from_secs(300);
 
 /// Other variables may hold clusterd's secrets, or select another repository.

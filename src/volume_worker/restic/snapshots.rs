@@ -4,6 +4,7 @@
 //! So each starts as *provisional*, and becomes a backup in a separate step.
 
 use std::collections::HashMap;
+use std::process::Command;
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -124,29 +125,34 @@ impl Label {
         options
     }
 
-    /// Makes the provisional snapshot `id` a backup of the point in time `time`. That gives it another ID.
-    pub(super) fn accept(&self, restic: &Restic<'_>, id: &str, time: Timestamp) -> Result<()> {
-        let mut command = if restic.minor_version >= REWRITE_SINCE {
-            restic.command(&[
-                "rewrite",
-                "--new-host",
-                &self.host,
-                "--new-time",
-                &format_time(time),
-                id,
-            ])
-        } else {
-            // This restic cannot change a snapshot's own time.
-            let time = format!("--add=time={time}");
-            restic.command(&["tag", "--no-lock", "--remove", PROVISIONAL, &time, id])
-        };
-        locks::run_when_free(restic, &mut command, &mut |_| Ok(()))
-    }
-
     pub(super) fn find_backup(&self, snapshots: &[Snapshot]) -> Result<Backup> {
         let mut own = snapshots.iter().filter(|it| it.tag("job").as_ref() == Some(&self.job));
         own.find_map(Snapshot::backup).ok_or(Error::SnapshotLost)
     }
+}
+
+/// Makes provisional snapshots backups of the point in time `time`. That gives them other IDs.
+pub(super) fn accept(
+    restic: &Restic<'_>,
+    labels: &[Label],
+    ids: &[String],
+    time: Timestamp,
+) -> Result<()> {
+    let run = |command: &mut Command| locks::run_when_free(restic, command, &mut |_| Ok(()));
+
+    if restic.minor_version < REWRITE_SINCE {
+        // This restic cannot change a snapshot's own time.
+        let time = format!("--add=time={time}");
+        return run(restic
+            .command(&["tag", "--no-lock", "--remove", PROVISIONAL, &time])
+            .args(ids));
+    }
+
+    let time = format_time(time);
+    for (label, id) in labels.iter().zip(ids) {
+        run(&mut restic.command(&["rewrite", "--new-host", &label.host, "--new-time", &time, id]))?;
+    }
+    Ok(())
 }
 
 #[derive(Deserialize)]

@@ -383,6 +383,19 @@ fn only_volumes_that_are_all_unchanged_need_no_repository() {
 }
 
 #[test]
+fn a_backup_is_not_confirmed_without_its_snapshot_or_the_index_of_its_data() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shell("head -c 300000 /dev/urandom >file");
+    let ids = [fixture.backup().unwrap().id, "1f".repeat(32)];
+    assert!(confirm(&fixture.repository, &ids[..1]).unwrap());
+    assert!(!confirm(&fixture.repository, &ids).unwrap());
+
+    fixture.shell("find ../repository/data -type f -size +100k -delete");
+    rebuild_index(&fixture.repository, "own").unwrap();
+    assert!(confirm(&fixture.repository, &ids[..1]).is_err());
+}
+
+#[test]
 fn huge_holes_are_refused_whenever_they_appear() {
     let Some(fixture) = Fixture::new() else { return };
     for result in [fixture.disturbed_backup("", "truncate -s 1T hole"), fixture.backup()] {
