@@ -57,6 +57,9 @@ pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
 /// For how long a node keeps a checkpoint at most, and for how long it keeps the data that a restore with
 /// [`OperationSpec::consume`] has replaced at least.
 pub(crate) const CHECKPOINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// For how long a backup on request can answer further requests. `ctl restore --snapshot` takes the backup
+/// that is closest in time, so the next one of the default schedule must be further away.
+pub(crate) const BACKUP_REUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Whether no further pod may mount the volume for now.
 pub(crate) fn is_held(volume: &PersistentVolume) -> bool {
@@ -225,6 +228,7 @@ pub(crate) struct OperationSpec {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub only_if_missing: bool,
     /// For a restore or an undelete: give the other PVCs of its pods their data of the same time.
+    /// For a backup, instead of `claim`: back up all PVCs of the namespace that have not opted out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub all_claims: bool,
     /// For a failover: do not ask the volume's node. For a restore: do not trust the estimate of its size.
@@ -270,7 +274,7 @@ pub(crate) struct OperationStatus {
     /// The ID of the backup that was made, or that is restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
-    /// For a checkpoint: the ID of each PVC's copy. A PVC without data has none.
+    /// For a backup or a checkpoint: the ID of each PVC's copy. A PVC without data has none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, String>,
     /// For a restore with `consume`: the ID of the data that it has replaced in each PVC. The former files of

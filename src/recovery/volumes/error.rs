@@ -43,6 +43,10 @@ pub(super) enum Error {
     CatalogIncomplete,
     #[error("this cluster is a rehearsal, which only reads the repository")]
     Rehearsal,
+    #[error("the namespace has no local-path PVC that has data and is meant to have backups")]
+    NothingToBackUp,
+    #[error("PVC {claims}: {cause}")]
+    NotBackedUp { claims: String, cause: Box<Error> },
     #[error("no complete backup could be made: {0}")]
     StillDamaged(Box<Error>),
     #[error(
@@ -193,6 +197,7 @@ impl Error {
     pub(super) fn shows_full_disk(&self) -> bool {
         match self {
             Self::Refused(Refusal::NoRoom { .. }) | Self::NoRoomBesideData { .. } => true,
+            Self::NotBackedUp { cause, .. } => cause.shows_full_disk(),
             Self::Job { message, .. } => {
                 let of_kernel = io::Error::from_raw_os_error(libc::ENOSPC).to_string();
                 message.contains(DISK_FULL) || message.contains(&of_kernel)
@@ -206,6 +211,7 @@ impl Error {
         match self {
             Self::Api(status) => matches!(status.code, 409 | 429 | 500..) || status.is_conflict(),
             Self::Disconnected { .. } | Self::CatalogIncomplete | Self::Held(_) => true,
+            Self::NotBackedUp { cause, .. } => cause.is_transient(),
             _ => false,
         }
     }

@@ -130,6 +130,11 @@ impl Lanes {
         self.with(claim, lane, |state| state.history = History::default());
     }
 
+    /// Notes that an operation, which began at `started`, has done the work of the lane's job.
+    pub fn note_success(&self, claim: &ObjectKey, lane: Lane, started: Timestamp) {
+        self.with(claim, lane, |state| state.history.record(&Ok(()), started, Duration::ZERO));
+    }
+
     /// Notes that the job in `lane` makes the copy `sequence`. Returns the number of a copy that another
     /// lane is making.
     pub fn begin_copy(&self, claim: &ObjectKey, lane: Lane, sequence: Option<u64>) -> Option<u64> {

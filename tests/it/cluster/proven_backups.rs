@@ -57,6 +57,7 @@ fn backups_are_turned_on_tested_and_restored_from_the_kit() {
     start_database(&site);
     enable_backups(&site);
     test_on_request(&site);
+    back_up_unchanged_data(&site);
     keep_to_the_budget(&site);
     restore_from_the_kit(&site);
 }
@@ -124,6 +125,24 @@ fn test_on_request(site: &Site) {
     eventually("the restored files are gone", || {
         site.on_host("grep -rls spoilt data/storage || true").is_empty().then_some(())
     });
+}
+
+/// The later steps test and restore the last of these backups.
+fn back_up_unchanged_data(site: &Site) {
+    let is_new = || !site.0.ctl("volume backup --all").contains("unchanged");
+
+    // A file that was written just now counts as changing.
+    let printed = eventually("a backup is reused", || {
+        Some(site.0.ctl("volume backup data")).filter(|text| text.contains("nothing has changed"))
+    });
+    let id = &printed.split_once("made backup ").unwrap().1[..8];
+
+    site.on_host(&format!("rm backups/volumes/snapshots/{id}*"));
+    assert!(is_new(), "a lost backup was reused");
+    assert!(!is_new());
+
+    site.0.ctl("label pvc data colour=green");
+    assert!(is_new(), "a backup with other labels was reused");
 }
 
 fn keep_to_the_budget(site: &Site) {

@@ -15,7 +15,9 @@ use crate::model::local_path::DRIVER;
 use crate::model::saved_namespace::SavedNamespace;
 use crate::model::storage::{PvcOrVolume, allows_topology, claim_key, pod_claim_keys, volume_name};
 use crate::model::volume_copies::origin_of;
-use crate::model::volume_operations::{BackupKind, RESTORE_FROM, VolumeBackup};
+use crate::model::volume_operations::{
+    BACKED_UP, BackupKind, RESTORE_FROM, VolumeBackup, claim_condition,
+};
 use crate::model::{new_volume, predicates};
 use crate::reconcile::{Object, ObjectKey};
 
@@ -200,7 +202,9 @@ impl<'a> Planner<'a> {
             Some(name) => copy.name() == name || copy.spec.id == name,
             None => self.request.backups.iter().chain(self.chosen).any(|id| *id == copy.spec.id),
         });
-        Member { claim: claim.name(), handle, copies, named }
+        let condition = claim_condition(claim, BACKED_UP);
+        let backed_up_until = condition.and_then(|own| Some(own.last_probe_time.as_ref()?.0));
+        Member { claim: claim.name(), handle, copies, named, backed_up_until }
     }
 
     /// Returns the name of the copy with which the existing PVC is still to be filled.

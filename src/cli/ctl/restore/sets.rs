@@ -6,7 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::request::Problem;
-use crate::model::volume_operations::{BackupKind, BackupSpec, Ownership, VolumeBackup};
+use crate::model::volume_operations::{
+    BACKUP_REUSE_MAX, BackupKind, BackupSpec, Ownership, VolumeBackup,
+};
 use crate::object::time;
 
 /// How far apart in time the retained data of PVCs may be, and still count as one deletion. No pod runs while
@@ -22,6 +24,9 @@ pub(super) struct Member<'a> {
     pub copies: Vec<&'a VolumeBackup>,
     /// The copy that the user or an interrupted run has chosen.
     pub named: Option<&'a VolumeBackup>,
+    /// The time up to which its data was backed up, as the snapshot has it. A volume that has not changed
+    /// gets no new backup, so this can be later than the time of the last one.
+    pub backed_up_until: Option<Timestamp>,
 }
 
 /// Which kinds of copies fit the present state of the PVCs.
@@ -58,7 +63,8 @@ pub(super) fn choose<'a>(
     });
     anchors.sort_by_key(|copy| std::cmp::Reverse(recency(&copy.spec)));
     if let Some(time) = time {
-        anchors.sort_by_key(|copy| distance(copy.spec.time, time));
+        let first = members.first()?;
+        anchors.sort_by_key(|copy| distance(first.last_time_of(&copy.spec), time));
     }
 
     anchors.into_iter().find_map(|anchor| members.iter().map(|it| it.copy_beside(anchor)).collect())
@@ -87,6 +93,20 @@ impl<'a> Member<'a> {
             copies.retain(|copy| copy.spec.ownership != Ownership::Foreign);
         }
         copies
+    }
+
+    /// Returns the latest time at which the volume is known to have had a copy's data. A backup on request
+    /// also stands for the later requests that have found no change.
+    fn last_time_of(&self, copy: &BackupSpec) -> Timestamp {
+        let Some(until) = self.backed_up_until else { return copy.time };
+        let is_followed = self.own_copies().iter().any(|other| {
+            copy.time < other.spec.time && other.spec.time.as_second() <= until.as_second()
+        });
+
+        let may_be_reused = copy.kind == BackupKind::Manual
+            && distance(copy.time, until) < BACKUP_REUSE_MAX
+            && !is_followed;
+        if may_be_reused { until.max(copy.time) } else { copy.time }
     }
 
     /// Returns this PVC's copy from the same point in time as `anchor`.

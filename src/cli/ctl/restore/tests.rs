@@ -5,7 +5,7 @@ use serde_json::{from_value, json};
 
 use super::claims::{self, Cluster};
 use super::request::{Problem, Request};
-use super::{helm, objects};
+use super::{helm, objects, sets};
 use crate::cli::ctl::resource::discovery::Kind;
 use crate::model::local_path::DRIVER;
 use crate::model::saved_namespace::SavedNamespace;
@@ -107,6 +107,31 @@ fn a_pod_gets_its_newest_complete_set_or_the_closest_to_a_named_snapshot() {
 
     let at_snapshot = Request { snapshot: Some("s".to_owned()), ..request() };
     assert_eq!(sources(&at_snapshot, &cluster).unwrap(), ["data10", "wal10"]);
+}
+
+#[test]
+fn a_reused_backup_is_as_close_as_the_last_request_that_it_has_answered() {
+    let at = |second| Timestamp::from_second(second).unwrap();
+
+    for (kind, until, expected) in [
+        (BackupKind::Manual, 990, "data400"),
+        (BackupKind::Manual, 400, "data1100"),
+        (Scheduled, 990, "data1100"),
+    ] {
+        let claims = &CLAIMS[..1];
+        let cluster =
+            cluster(&[(claims, kind, 300), (claims, kind, 400), (claims, Scheduled, 1100)]);
+        let member = sets::Member {
+            claim: "data",
+            handle: "data".to_owned(),
+            copies: cluster.copies.iter().collect(),
+            named: None,
+            backed_up_until: Some(at(until)),
+        };
+
+        let chosen = sets::choose(&[member], sets::Allowed::Any, Some(at(1000))).unwrap();
+        assert_eq!(chosen[0].spec.id, expected);
+    }
 }
 
 #[test]

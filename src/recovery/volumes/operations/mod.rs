@@ -3,6 +3,7 @@
 //! An operation can be repeated from its start at any point, as it is by a new leader. Its choices are in its
 //! status before it acts on them, and [`switch`] finds out what has been done.
 
+mod backup;
 mod checkpoint;
 mod cloning;
 mod destination;
@@ -24,13 +25,9 @@ use tracing::Instrument;
 
 use self::run::Run;
 use super::error::{Error, Result};
-use super::lanes::Lane;
-use super::planner::copy::short_id;
 use super::repository;
 use super::settings::time_between;
 use super::state::State;
-use super::unit::Unit;
-use super::volume::LocalVolume;
 use crate::model::volume_operations::{OperationKind, Phase, VolumeOperation};
 use crate::object::status;
 use crate::reconcile::change::Pass;
@@ -76,7 +73,8 @@ impl OperationController {
             // A failover must not wait behind operations that need the lost node.
             let is_urgent = operation.spec.kind == OperationKind::Failover;
             let claim = operation.spec.to.as_ref().unwrap_or(&operation.spec.claim);
-            let is_next = busy_claims.insert((claim, is_urgent));
+            let is_for_images = operation.spec.kind == OperationKind::RestoreImages;
+            let is_next = busy_claims.insert((claim, is_urgent, is_for_images));
             let limit = if is_urgent { 2 * RUNNING_MAX } else { RUNNING_MAX };
 
             if is_next && running.len() < limit && !running.contains_key(operation.uid()) {
@@ -165,7 +163,7 @@ async fn attempt(run: &Run) -> Result<String> {
     }
 
     match run.spec().kind {
-        OperationKind::Backup => back_up(run).await,
+        OperationKind::Backup => backup::back_up(run).await,
         OperationKind::Restore | OperationKind::Undelete => restore::restore(run).await,
         OperationKind::Checkpoint => checkpoint::checkpoint(run).await,
         OperationKind::Clone => cloning::clone_volumes(run).await,
@@ -179,39 +177,4 @@ async fn attempt(run: &Run) -> Result<String> {
                 .await
         }
     }
-}
-
-async fn back_up(run: &Run) -> Result<String> {
-    let state = &run.state;
-    let claim = run.claim();
-    run.step(format!("backing up PVC {}", claim.name));
-
-    repository::check_ready(state)?;
-    let volume = LocalVolume::fetch(&state.client, &claim).await?;
-    let claims = repository::backed_up_with(state, &Unit::of(state, &volume), &volume);
-
-    let mut lanes = Vec::new();
-    for member in &claims {
-        lanes.push(state.lanes.enter(member, Lane::Backup).await);
-    }
-    let backups = repository::back_up(state, &claims, true, &|it| run.set_progress(it)).await?;
-    claims.iter().for_each(|member| state.lanes.clear_history(member, Lane::Backup));
-
-    let own = backups.iter().find(|backup| backup.origin.claim == claim.name);
-    let id = short_id(&own.ok_or_else(|| Error::Unreadable(claim.name.clone()))?.id);
-    let claims =
-        run.keys(&Vec::from_iter(backups.iter().map(|backup| backup.origin.claim.clone())));
-    run.update(|status| {
-        status.backup = Some(id.clone());
-        status.claims = claims.iter().map(|member| member.name.clone()).collect();
-    });
-
-    let others: Vec<_> =
-        claims.iter().filter(|it| **it != claim).map(|it| it.name.as_str()).collect();
-    Ok(match others[..] {
-        [] => format!("made backup {id} of PVC {}", claim.name),
-        _ => {
-            format!("made backup {id} of PVC {}, together with {}", claim.name, others.join(", "))
-        }
-    })
 }

@@ -200,7 +200,7 @@ fn plan_first_restore(plan: &mut Plan) {
 
 async fn run_job(state: Arc<State>, claim: ObjectKey, job: LaneJob) -> Result<()> {
     match job.lane {
-        Lane::Backup => repository::back_up(&state, &job.claims, false, &|_| ()).await.map(drop),
+        Lane::Backup => repository::back_up(&state, &job.claims, None, &|_| ()).await.map(drop),
         Lane::Standby => standby::update(&state, &job.claims).await,
         Lane::CleanUp => clean_up::run(&state, &claim).await,
         Lane::RestoreTest => restore_testing::run(&state, &claim, &job.claims).await,

@@ -2,6 +2,7 @@
 
 use jiff::SignedDuration;
 
+use super::unchanged::RecentBackups;
 use super::{access, check_ready};
 use crate::model::volume_copies::Request;
 use crate::reconcile::{Object, ObjectKey};
@@ -34,11 +35,11 @@ pub(in crate::recovery::volumes) fn backed_up_with(
 }
 
 /// Backs up the volumes of these PVCs, without the bound paths that are too large or cannot be read. The
-/// caller must hold their backup lanes.
+/// caller must hold their backup lanes. A scheduled backup has no `request`.
 pub(in crate::recovery::volumes) async fn back_up(
     state: &State,
     claims: &[ObjectKey],
-    is_manual: bool,
+    request: Option<&RecentBackups>,
     on_progress: OnProgress<'_>,
 ) -> Result<Vec<Backup>> {
     check_ready(state)?;
@@ -50,14 +51,14 @@ pub(in crate::recovery::volumes) async fn back_up(
     for volume in LocalVolume::fetch_all(&state.client, claims).await? {
         // A directory that cannot be inspected or measured fails below, where that is reported.
         size::note_mounts(state, &volume).await.ok();
-        let is_measured = !is_manual && size::is_decisive(state, &volume);
+        let is_measured = request.is_none() && size::is_decisive(state, &volume);
         if !(is_measured && size::measure(state, &volume).await.unwrap_or(false)) {
             volumes.push(volume);
         }
     }
 
     let may_be_of_path = |error: &Error| !error.shows_outage() && !error.is_transient();
-    let error = match back_up_together(state, &volumes, is_manual, on_progress).await {
+    let error = match back_up_together(state, &volumes, request, on_progress).await {
         Err(error) if volumes.len() > 1 && may_be_of_path(&error) => error,
         result => return result,
     };
@@ -65,7 +66,7 @@ pub(in crate::recovery::volumes) async fn back_up(
     let count = volumes.len();
     for path in volumes.clone().iter().filter(|volume| volume.is_bound_path()) {
         if let Err(error) =
-            back_up_together(state, std::slice::from_ref(path), is_manual, on_progress).await
+            back_up_together(state, std::slice::from_ref(path), request, on_progress).await
             && may_be_of_path(&error)
         {
             state.failing_paths.lock().insert(path.origin.handle.clone(), error.to_string());
@@ -75,17 +76,19 @@ pub(in crate::recovery::volumes) async fn back_up(
     if volumes.len() == count || volumes.is_empty() {
         return Err(error);
     }
-    back_up_together(state, &volumes, is_manual, on_progress).await
+    back_up_together(state, &volumes, request, on_progress).await
 }
 
 async fn back_up_together(
     state: &State,
     volumes: &[LocalVolume],
-    is_manual: bool,
+    request: Option<&RecentBackups>,
     on_progress: OnProgress<'_>,
 ) -> Result<Vec<Backup>> {
     let origins = generations::begin_copies(state, volumes, Lane::Backup).await?;
-    let Some(Origin { node, namespace, .. }) = origins.first() else { return Ok(Vec::new()) };
+    if origins.is_empty() {
+        return Ok(Vec::new());
+    }
 
     // If this fails, the next round of the repository's maintenance makes up for it.
     let handles = origins.iter().map(|origin| origin.handle.clone()).collect();
@@ -93,21 +96,27 @@ async fn back_up_together(
         tracing::debug!(%error, "failed to record the handles of the volumes to back up");
     }
 
-    let damage_epoch = origins.iter().find_map(|origin| state.damage.needs_read_back(origin));
-    let options =
-        BackupOptions { is_manual, read_back: damage_epoch.is_some(), previous: Vec::new() };
-    let work = Box::pin(run(state, node, &origins, options, on_progress));
-    let mut backups = match state.nodes.in_turn(node, Work::Backup, namespace, work).await {
-        Err(error @ Error::Job { .. }) if damage_epoch.is_some() => {
-            Err(Error::StillDamaged(Box::new(error)))
-        }
-        result => result,
-    }?;
+    let options = BackupOptions {
+        is_manual: request.is_some(),
+        previous: request.map(|recent| recent.for_volumes(&origins)).unwrap_or_default(),
+        ..BackupOptions::default()
+    };
+    let mut backups = run_in_turn(state, &origins, options, on_progress).await?;
+
+    // The node has only compared the files. Whoever asks for a backup is about to rely on it.
+    if let Some(recent) = request
+        && backups.iter().any(|backup| recent.contains(&backup.id))
+        && !recent.are_present(state).await
+    {
+        let options = BackupOptions { is_manual: true, ..BackupOptions::default() };
+        backups = run_in_turn(state, &origins, options, on_progress).await?;
+    }
 
     // The leader knows better than the node whose data it is.
     for (backup, origin) in backups.iter_mut().zip(&origins) {
         backup.origin = origin.clone();
-        tracing::debug!(namespace, claim = origin.claim, id = backup.id, "backed up a volume");
+        let Origin { namespace, claim, .. } = origin;
+        tracing::debug!(namespace, claim, id = backup.id, "backed up a volume");
     }
     backups.truncate(origins.len());
     state.catalog.add(&backups);
@@ -115,9 +124,30 @@ async fn back_up_together(
         .failing_paths
         .lock()
         .retain(|handle, _| origins.iter().all(|origin| origin.handle != *handle));
+    Ok(backups)
+}
+
+/// Has the volumes' node make a backup, and read it back if the repository is damaged.
+async fn run_in_turn(
+    state: &State,
+    volumes: &[Origin],
+    mut options: BackupOptions,
+    on_progress: OnProgress<'_>,
+) -> Result<Vec<Backup>> {
+    let Origin { node, namespace, .. } = &volumes[0];
+    let damage_epoch = volumes.iter().find_map(|origin| state.damage.needs_read_back(origin));
+    options.read_back = damage_epoch.is_some();
+
+    let work = Box::pin(run(state, node, volumes, options, on_progress));
+    let backups = match state.nodes.in_turn(node, Work::Backup, namespace, work).await {
+        Err(error @ Error::Job { .. }) if damage_epoch.is_some() => {
+            Err(Error::StillDamaged(Box::new(error)))
+        }
+        result => result,
+    }?;
 
     if let Some(epoch) = damage_epoch {
-        state.damage.mark_read_back(&origins, epoch);
+        state.damage.mark_read_back(volumes, epoch);
     }
     Ok(backups)
 }
@@ -132,7 +162,10 @@ async fn run(
     let _shared = state.repository_use.read().await;
     let repository = access(state).await?;
 
-    if !options.is_manual && !options.read_back {
+    options.is_first = volumes.iter().all(|volume| state.catalog.backups_of(volume).is_empty());
+    if options.read_back {
+        options.previous.clear();
+    } else if !options.is_manual {
         options.previous = reusable(state, volumes).unwrap_or_default();
     }
 
