@@ -12,8 +12,12 @@ use crate::object::status::Result;
 use crate::object::well_known::annotation;
 use crate::reconcile::{Object, ObjectKey};
 
-pub(super) fn claim_of(operation: &VolumeOperation) -> ObjectKey {
-    ObjectKey::new(operation.namespace(), &operation.spec.claim)
+/// Returns the PVC of an operation as `NAMESPACE/NAME`, or only the namespace if it names no PVC.
+pub(super) fn subject_of(operation: &VolumeOperation) -> String {
+    match operation.spec.claim.as_str() {
+        "" => operation.namespace().to_owned(),
+        claim => format!("{}/{claim}", operation.namespace()),
+    }
 }
 
 /// Returns the bound local-path PVCs of a namespace, or of all if it is empty.

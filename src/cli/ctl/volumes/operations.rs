@@ -16,10 +16,10 @@ use crate::reconcile::{Object, ObjectKey};
 pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
 #[derive(Debug, thiserror::Error)]
-#[error("{} of PVC {claim} failed: {message}", kind_name(*.kind))]
+#[error("{} of {subject} failed: {message}", kind_name(*.kind))]
 pub(crate) struct OperationFailed {
     kind: OperationKind,
-    claim: ObjectKey,
+    subject: String,
     message: String,
 }
 
@@ -150,12 +150,16 @@ fn kind_name(kind: OperationKind) -> &'static str {
 
 /// Returns the line that tells people what has become of an operation.
 pub(crate) fn outcome(operation: &VolumeOperation) -> Result<String, OperationFailed> {
-    let claim = claims::claim_of(operation);
+    let name = claims::subject_of(operation);
     let message = operation.status.message.clone();
 
     match operation.status.phase {
-        Phase::Succeeded => Ok(format!("{claim}: {message}\n")),
-        Phase::Failed => Err(OperationFailed { kind: operation.spec.kind, claim, message }),
+        Phase::Succeeded => Ok(format!("{name}: {message}\n")),
+        Phase::Failed => {
+            let noun = if operation.spec.claim.is_empty() { "namespace" } else { "PVC" };
+            let subject = format!("{noun} {name}");
+            Err(OperationFailed { kind: operation.spec.kind, subject, message })
+        }
         Phase::Pending | Phase::Running => {
             Ok(format!("{} created\n", objects::display_name(operation)))
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::{HumanBytes, ProgressBar};
 use tokio::time::Instant;
 
-use super::claims::claim_of;
+use super::claims::subject_of;
 use crate::cli::ctl::output::notice;
 use crate::model::volume_operations::VolumeOperation;
 use crate::reconcile::Object;
@@ -55,7 +55,7 @@ impl Progress {
     fn next_line(&mut self, operation: &VolumeOperation, now: Instant) -> Option<String> {
         let status = &operation.status;
         let step = if status.message.is_empty() { "waiting to start" } else { &status.message };
-        let mut text = format!("{}: {step}", claim_of(operation));
+        let mut text = format!("{}: {step}", subject_of(operation));
 
         if let Some(last) = self.last_lines.get(operation.uid()).filter(|last| last.step == step) {
             let has_bar = self.bar.as_ref().is_some_and(|bar| !bar.is_hidden());

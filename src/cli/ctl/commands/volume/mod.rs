@@ -37,7 +37,16 @@ enum Command {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Back up a PVC now, together with the other PVCs of its pods
-    Backup(PvcRequest),
+    Backup {
+        /// Name of the PersistentVolumeClaim
+        #[arg(value_parser = parse_claim, required_unless_present = "all")]
+        claim: Option<String>,
+        /// Back up all PVCs of the namespace that have not opted out, such as those of a stack
+        #[arg(long, conflicts_with = "claim")]
+        all: bool,
+        #[command(flatten)]
+        flags: RequestFlags,
+    },
     /// List the backups, the standbys, and all data on the nodes that no PVC uses
     #[command(visible_alias = "list")]
     Ls(list::List),
@@ -103,9 +112,14 @@ impl Volume {
 impl Action {
     async fn run(&self, operations: &Operations<'_>, namespace: &str) -> anyhow::Result<i32> {
         match self {
-            Self::Backup(request) => {
-                let spec = request.spec(OperationKind::Backup);
-                request.flags.submit(operations, namespace, &spec).await
+            Self::Backup { claim, all, flags } => {
+                let spec = OperationSpec {
+                    kind: OperationKind::Backup,
+                    claim: claim.clone().unwrap_or_default(),
+                    all_claims: *all,
+                    ..OperationSpec::default()
+                };
+                flags.submit(operations, namespace, &spec).await
             }
             Self::Ls(list) => list.run(operations.client, namespace).await,
             Self::Restore(restore) => restore.run(operations, namespace).await,

@@ -44,6 +44,7 @@ async fn run(server: &FakeServer, arguments: &str) -> anyhow::Result<i32> {
 async fn each_action_creates_its_operation_and_waits() {
     for (arguments, expected) in [
         ("backup pvc/db", json!({"type": "Backup", "claim": "db"})),
+        ("backup --all", json!({"type": "Backup", "allClaims": true})),
         ("failover db", json!({"type": "Failover", "claim": "db"})),
         ("move db --node n2", json!({"type": "Move", "claim": "db", "node": "n2"})),
         ("restore db --backup 1f", json!({"type": "Restore", "claim": "db", "backup": "1f"})),
@@ -74,6 +75,8 @@ fn contradictory_or_incomplete_arguments_are_refused() {
         "restore db --all-claims --to new",
         "move db",
         "backup shop/db",
+        "backup",
+        "backup db --all",
     ] {
         assert!(parse(arguments).is_err(), "{arguments}");
     }
