@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from apps import App, Compose, Deployment, Stack
 from host import Host
 from report import ANY_COMMAND, BUILD, Report, Row, Target
-from timing import let_cores_settle, now
+from timing import Cores, now
 
 # The rounds of a command that takes less than a second.
 QUICK_ROUNDS = 5
@@ -54,6 +54,7 @@ class Bench:
         self.host = host
         self.report = report
         self.size = size
+        self.cores = Cores()
         self.image = host.provide("base")
         # The input of the current part, such as "3 services". It ends the name of each row.
         self.input = ""
@@ -101,7 +102,7 @@ class Bench:
                 self.rounds_done[name] += 1
                 for work, times, endings in turns if self.rounds_done[name] % 2 else reversed(turns):
                     if not is_settled:
-                        let_cores_settle()
+                        self.cores.await_idle()
                     started = now()
                     result = work()
                     is_settled = now() - started < 0.5

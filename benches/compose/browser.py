@@ -70,7 +70,7 @@ class Browser:
 
     def evaluate(self, expression: str) -> Any:
         answer = self.call("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
-        require("exceptionDetails" not in answer, answer["result"].get("description", ""))
+        require("exceptionDetails" not in answer, f"the page has thrown {answer['result']}")
         return answer["result"].get("value")
 
 

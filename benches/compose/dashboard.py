@@ -9,7 +9,7 @@ from browser import Browser, running_browser
 from harness.checks import CheckFailed
 
 LOADED = Path(__file__).with_name("loaded.js")
-NAVIGATION = "[...document.querySelectorAll('nav a')].map((link) => link.pathname)"
+NAVIGATION = """[...document.querySelectorAll('nav a:not([href$=".txt"])')].map((link) => link.pathname)"""
 
 
 def load(browser: Browser, url: str) -> float:

@@ -18,6 +18,7 @@ COMMAND_SECONDS_MAX = 600
 # How long a result may take after its command has ended. Kubernetes delays a third restart by 20 s.
 RESULT_SECONDS_MAX = 60
 IDLE_SHARE = 0.75
+IDLE_SAMPLE_SECONDS = 0.1
 IDLE_SAMPLES_MAX = 20
 
 Condition = Callable[[], object]
@@ -108,12 +109,19 @@ def idle_ticks() -> int:
     return int(Path("/proc/stat").read_text().split()[4])
 
 
-def let_cores_settle() -> None:
-    """Waits for up to two seconds, so that the work that one program leaves behind does not slow the other."""
-    sample_seconds = 0.1
-    all_ticks = sample_seconds * os.sysconf("SC_CLK_TCK") * (os.cpu_count() or 1)
-    for _ in range(IDLE_SAMPLES_MAX):
-        before = idle_ticks()
-        time.sleep(sample_seconds)
-        if idle_ticks() - before >= IDLE_SHARE * all_ticks:
-            return
+class Cores:
+    """Keeps the work that one program leaves behind from slowing the other."""
+
+    def __init__(self) -> None:
+        self.samples = IDLE_SAMPLES_MAX
+
+    def await_idle(self) -> None:
+        """Waits for up to two seconds. On a machine that is never idle, it waits ever less."""
+        all_ticks = IDLE_SAMPLE_SECONDS * os.sysconf("SC_CLK_TCK") * (os.cpu_count() or 1)
+        for _ in range(self.samples):
+            before = idle_ticks()
+            time.sleep(IDLE_SAMPLE_SECONDS)
+            if idle_ticks() - before >= IDLE_SHARE * all_ticks:
+                self.samples = IDLE_SAMPLES_MAX
+                return
+        self.samples = max(1, self.samples // 2)
