@@ -18,7 +18,6 @@ use tokio_rustls::server::TlsStream;
 
 use crate::api::pacer::{Account, Paced, Pacer};
 use crate::client::AGENT_ALPN;
-use crate::stdx::net::bulk_reader::BulkReader;
 
 /// The limit of connections if that of open files is higher.
 const CONNECTIONS_MAX: u64 = 200_000;
@@ -88,10 +87,9 @@ impl Acceptor {
     pub(super) async fn accept(
         &self,
         stream: TcpStream,
-    ) -> io::Result<(Box<TlsStream<BulkReader<TcpStream>>>, ConnectionPermit)> {
+    ) -> io::Result<(Box<TlsStream<TcpStream>>, ConnectionPermit)> {
         let any = self.connections.clone().try_acquire_owned().map_err(|_| self.limit_error())?;
 
-        let stream = BulkReader::new(stream);
         let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
         let is_offered = |name: &[u8]| {
             start.client_hello().alpn().is_some_and(|mut all| all.any(|offered| offered == name))

@@ -37,7 +37,6 @@ use self::sender::{HTTP2, STREAM_WINDOW_BYTES, Sender};
 use super::error::{ConnectError, ServerError, transport_error};
 use super::servers::{Server, Servers, fail_with_host, run_hedged_attempts};
 use crate::object::status::{Result, Status};
-use crate::stdx::net::bulk_reader::BulkReader;
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tasks::thread_safety::prove_send_and_sync;
 
@@ -541,7 +540,6 @@ impl Connections {
             }
 
             let socket = tcp.as_fd().try_clone_to_owned()?;
-            let tcp = BulkReader::new(tcp);
             let handshake = credentials.tls.with_alpn(protocols).connect(server.name.clone(), tcp);
             Ok::<_, std::io::Error>((handshake.await?, socket))
         };

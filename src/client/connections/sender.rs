@@ -18,7 +18,6 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::stdx::net::bulk_reader::BulkReader;
 use crate::stdx::tasks::Tasks;
 
 /// The ALPN identifier of HTTP/2.
@@ -53,7 +52,7 @@ impl Sender {
     /// Starts the protocol that `tls` has negotiated. `socket` is a duplicate of its socket, which is shut
     /// down when `disconnect` is cancelled.
     pub(super) async fn start(
-        tls: TlsStream<BulkReader<TcpStream>>,
+        tls: TlsStream<TcpStream>,
         socket: OwnedFd,
         stream_window_bytes: u32,
         disconnect: Arc<CancellationToken>,
@@ -145,7 +144,7 @@ impl Sender {
 
 /// Returns the sender, and a future that ends when the socket is closed.
 async fn start_http2(
-    tls: TlsStream<BulkReader<TcpStream>>,
+    tls: TlsStream<TcpStream>,
     stream_window_bytes: u32,
 ) -> hyper::Result<(Sender, BoxFuture<'static, hyper::Result<()>>)> {
     // hyper's future ends with the last sender, while its own task goes on to serve the open streams.

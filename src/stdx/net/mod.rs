@@ -8,12 +8,10 @@
 //! | `accept`, `http2` | the accept loop and graceful shutdown; our additions to hyper |
 //! | `handover` | ending the API's connections for a reload |
 //! | `connector`, `tls` | outbound connections, and which servers they trust |
-//! | `bulk_reader` | fewer system calls below TLS |
 //! | `websocket`, `spdy`, `relay` | upgraded connections, and copying one to another |
 //! | `checksum`, `socket_table` | ICMP's checksum; the sockets listed in /proc |
 
 pub mod accept;
-pub(crate) mod bulk_reader;
 pub(crate) mod checksum;
 pub(crate) mod connector;
 pub(crate) mod handover;
