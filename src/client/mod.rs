@@ -10,6 +10,7 @@
 //! | `connections`, `servers` | the connection pool, and failover between masters |
 //! | `kubeconfig`, `credentials` | kubeconfig files, exec plugins and token files |
 //! | `pages` | reading a long list page by page |
+//! | `changes` | waiting until some objects have changed |
 //! | `watch_cache` | the last known objects on disk, for a start without masters |
 //! | `node_feed` | Nodes, Services and EndpointSlices as compressed differences |
 //! | `detour` | another way to the API while the usual one does not answer |
@@ -17,6 +18,7 @@
 //! | `error`, `request_metrics` | the errors that callers act on; request counts |
 //! | `fake` | an in-memory API server for tests |
 
+pub(crate) mod changes;
 mod connections;
 pub(crate) mod credentials;
 pub(crate) mod detour;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Preparation;
-use crate::client::Propagation;
+use crate::client::changes::Changes;
+use crate::client::{ListOptions, Propagation, Target};
 use crate::compose::record::Record;
 use crate::model::stack::claims::is_host_path;
 use crate::model::stack::kind::{DataRestore, Restore};
@@ -135,6 +136,11 @@ impl Preparation<'_> {
         operation: &VolumeOperation,
         until_ready: bool,
     ) -> Result<OperationStatus> {
+        let field_selector = format!("metadata.name={}", operation.name());
+        let options = ListOptions { field_selector, ..ListOptions::default() };
+        let target = Target::all(&VolumeOperation::gvr(), operation.namespace());
+        let mut changes = Changes::of(self.scope().client(), &target, &options).await;
+
         loop {
             let found = self
                 .scope()
@@ -151,7 +157,7 @@ impl Preparation<'_> {
                 _ if status.waiting || status.message.is_empty() => {}
                 _ => (self.report)(status.message),
             }
-            sleep(POLL_INTERVAL).await;
+            changes.next().await;
         }
     }
 
