@@ -20,7 +20,7 @@ use crate::object::Value;
 const DAY_SECONDS: u64 = 86_400;
 
 /// One revision. It has the content of the stack's Secrets, so it is stored in Secrets too.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Record {
     /// What was submitted. A revision that the controller has taken over has no spec.
@@ -45,7 +45,7 @@ pub(crate) struct Record {
     pub untouched: Untouched,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Untouched {
     /// The labels of services, whether or not the record has them.
@@ -54,7 +54,7 @@ pub(crate) struct Untouched {
     pub objects: BTreeSet<String>,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ServiceRecord {
     /// The workload as the project describes it.
@@ -118,6 +118,14 @@ pub(crate) struct ImageRecord {
 }
 
 impl Record {
+    /// Whether two records differ in nothing but the text that tells their requests apart.
+    pub(crate) fn has_content_of(mut self, other: &Self) -> bool {
+        if let Some((own, other)) = self.spec.as_mut().zip(other.spec.as_ref()) {
+            own.request.clone_from(&other.request);
+        }
+        self == *other
+    }
+
     /// Returns the paths of hosts that the services bind, and that may hold data.
     pub(crate) fn bound_paths(&self) -> BTreeSet<&str> {
         let pods = self

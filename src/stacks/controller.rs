@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::conditions::FAILED;
 use super::pass::{self, Memory, stage};
@@ -27,10 +28,39 @@ use crate::stdx::tasks::background_job::{JobKind, NamespacedJobs};
 
 /// A pass may wait for a node.
 const WORKERS: usize = 8;
-/// A change of a pod is followed by changes of its ReplicaSet and its Deployment, which one pass should see.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// The same between deployments, when only the summary depends on it.
+/// While a stack carries out a request, changes of its objects cause at most one pass in this time for each
+/// of its services. A pass reads them all, and must leave most of the CPU to the containers that start.
+const PAUSE_PER_SERVICE: Duration = Duration::from_millis(1);
+/// How long changes are collected between requests, when only the summary depends on them.
 const IDLE_BATCH_DELAY: Duration = Duration::from_millis(500);
+
+/// When the latest pass of each Stack began.
+#[derive(Clone, Default)]
+struct LatestPasses(Arc<Mutex<HashMap<ObjectKey, Instant>>>);
+
+impl LatestPasses {
+    /// Returns how long the pass for a change of a stack's objects waits for further changes.
+    fn delay_for(&self, stack: &Stack) -> Duration {
+        if !is_active(stack) {
+            return IDLE_BATCH_DELAY;
+        }
+
+        let status = &stack.status;
+        let services = status.known_services.len().max(status.expected_services.len());
+        let pause = PAUSE_PER_SERVICE * services as u32;
+        let latest = self.0.lock().get(&stack.key()).copied();
+        latest.map_or(Duration::ZERO, |latest| pause.saturating_sub(latest.elapsed()))
+    }
+}
+
+fn is_active(stack: &Stack) -> bool {
+    stack.status.is_deploying() || stack.status.is_operating() || stack.is_deleting()
+}
+
+/// Whether a pass has only stored its progress. It has asked for the next pass itself if that is urgent.
+fn is_progress(old: &Stack, new: &Stack) -> bool {
+    is_active(new) && old.uid() == new.uid() && old.generation() == new.generation()
+}
 
 pub(super) struct StackController {
     context: Arc<Context>,
@@ -41,6 +71,7 @@ pub(super) struct StackController {
     preparations: Preparations,
     /// Of the Stacks that are being deployed, with their UIDs.
     memories: Mutex<HashMap<ObjectKey, (String, Memory)>>,
+    latest_passes: LatestPasses,
     jobs: NamespacedJobs,
     scheduled_runs: NamespacedJobs,
 }
@@ -60,6 +91,7 @@ impl StackController {
             policies: informers.of(),
             preparations: Preparations::new(tasks),
             memories: Mutex::default(),
+            latest_passes: LatestPasses::default(),
             jobs: NamespacedJobs::new(JobKind::STACKS),
             scheduled_runs: NamespacedJobs::new(JobKind::SCHEDULED_RUNS),
         }
@@ -127,24 +159,28 @@ impl Controller for StackController {
         *self.preparations.queue.lock() = queue.clone();
         let stacks = self.stacks.clone();
         let own_queue = queue.clone();
+        let passes = self.latest_passes.clone();
         let enqueue = move |stack: ObjectKey| {
             if let Some(stack) = find_stack(&stacks, &stack) {
-                let is_active = stack.status.is_deploying()
-                    || stack.status.is_operating()
-                    || stack.is_deleting();
-                own_queue
-                    .add_after(stack.key(), if is_active { BATCH_DELAY } else { IDLE_BATCH_DELAY });
+                own_queue.add_after(stack.key(), passes.delay_for(&stack));
             }
         };
 
-        let queue = queue.clone();
         let mut subscriptions = self.workloads.subscribe(enqueue.clone());
         subscriptions.push(on_change(&self.pods, enqueue.clone()));
         subscriptions.push(self.policies.subscribe_to_changes(move |event| {
             event.old_and_new().filter_map(|policy| closed_by(policy)).for_each(&enqueue)
         }));
+
+        let queue = queue.clone();
+        let passes = self.latest_passes.clone();
         subscriptions.push(self.stacks.subscribe_to_changes(move |event| {
-            event.newest().into_iter().for_each(|stack| queue.add(stack.key()))
+            match event.old.zip(event.new) {
+                Some((old, new)) if is_progress(old, new) => {
+                    queue.add_after(new.key(), passes.delay_for(new));
+                }
+                _ => event.newest().into_iter().for_each(|stack| queue.add(stack.key())),
+            }
         }));
         subscriptions
     }
@@ -154,6 +190,8 @@ impl Controller for StackController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> status::Result<Action> {
+        self.latest_passes.0.lock().insert(key.clone(), Instant::now());
+
         // The cache may not yet have the status that the previous pass has stored.
         let stored = if_found(
             pass.client().get(&Target::object(&Stack::gvr(), &key.namespace, &key.name)).await,
@@ -161,6 +199,7 @@ impl Controller for StackController {
         let earlier = self.memories.lock().remove(key);
         let Some(stack) = stored.map(Stack::from_value).transpose().map_err(Status::internal)?
         else {
+            self.latest_passes.0.lock().remove(key);
             self.jobs.forget(&key.namespace, &key.name);
             self.scheduled_runs.forget(&key.namespace, &key.name);
             return Ok(Action::Await);

@@ -7,12 +7,14 @@ use serde_json::json;
 
 use super::error::{Error, Result};
 use super::history::add_line;
+use super::managed_fields::with_own_template;
 use super::objects::{
-    PVC, WORKLOADS, annotation, display_name, is_among, items, kind, label, template_hash,
+    PVC, ROUTES, WORKLOADS, annotation, display_name, is_among, items, kind, label, template_hash,
 };
 use super::plan::Step;
 use super::scope::Author;
 use super::stop_marks;
+use super::together::all_together;
 use crate::client::{PatchKind, Propagation};
 use crate::model::stack::kind::{Rollout, ServiceProgress};
 use crate::model::stack::operation::stop_mark;
@@ -20,38 +22,52 @@ use crate::object::annotations::{ENDED, STACK_LABEL};
 use crate::object::lifecycle::STOPPED;
 use crate::object::quantity::Quantity;
 use crate::object::stack::FIELD_MANAGER;
-use crate::object::well_known::annotation::RESTART_TIME;
 use crate::object::{Value, meta};
 
 const STORAGE_CLASS: [&str; 2] = ["spec", "storageClassName"];
 const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
-/// Where an entry of `managedFields` has the fields of a pod template.
-const TEMPLATE_FIELDS: [&str; 3] = ["fieldsV1", "f:spec", "f:template"];
 
 /// Takes the steps in order, and stops at the first that fails. The caller takes [`Step::FindPorts`].
 pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) -> Result<()> {
-    for step in steps {
-        match step {
-            Step::Apply(object) => apply(author, object).await?,
-            Step::Delete(object) => {
-                delete(author, object, "a deployment replaces or drops it").await?
-            }
-            Step::Deploy { service, manifest } => {
-                let progress = rollout.services.entry(service.clone()).or_default();
-                let applied = deploy(author, manifest, progress).await?;
+    let are_unordered =
+        |first: &Step, second: &Step| unordered(first).is_some() && unordered(second).is_some();
 
-                progress.template = template_hash(&applied.object);
-                applied
-                    .warnings
-                    .iter()
-                    .for_each(|warning| add_line(&mut rollout.warnings, warning));
-            }
-            Step::Restart(pod) => {
-                let request = stop_marks::restart_request(&rollout.author, None);
-                stop_marks::resume(&author.scope, pod, Some(&request)).await?;
-            }
-            Step::FindPorts { .. } => {}
+    for group in steps.chunk_by(are_unordered) {
+        if let [step] = group {
+            take(author, step, rollout).await?;
+        } else {
+            let objects = group.iter().filter_map(unordered);
+            all_together(objects.map(|object| apply(author, object))).await?;
         }
+    }
+    Ok(())
+}
+
+/// Returns the object of a step that can be taken at the same time as its neighbours. The order of routes
+/// matters, because a protected path must be there before the open route of its host name.
+fn unordered(step: &Step) -> Option<&Value> {
+    match step {
+        Step::Apply(object) if !is_among(object, &ROUTES) => Some(object),
+        _ => None,
+    }
+}
+
+async fn take(author: &Author, step: &Step, rollout: &mut Rollout) -> Result<()> {
+    match step {
+        Step::Apply(object) => apply(author, object).await?,
+        Step::Delete(object) => delete(author, object, "a deployment replaces or drops it").await?,
+        Step::Deploy { service, manifest } => {
+            let progress = rollout.services.entry(service.clone()).or_default();
+            let applied = deploy(author, manifest, progress).await?;
+
+            progress.template = template_hash(&applied.object);
+            applied.warnings.iter().for_each(|warning| add_line(&mut rollout.warnings, warning));
+        }
+        Step::Restart(pod) => {
+            let request = stop_marks::restart_request(&rollout.author, None);
+            stop_marks::resume(&author.scope, pod, Some(&request)).await?;
+        }
+        Step::FindPorts { .. } => {}
     }
     Ok(())
 }
@@ -146,59 +162,6 @@ pub(super) fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
     object
 }
 
-/// Returns a workload's `managedFields` with the stack as the only owner of the pod template, or `None` if it
-/// is that already. An apply then undoes an edit or a rollback. The mark of `rollout restart` keeps its
-/// owner.
-pub(super) fn with_own_template(workload: &Value) -> Option<Vec<Value>> {
-    let is_own = |entry: &Value| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply";
-    let mark = format!("f:{RESTART_TIME}");
-    let mark_path = ["f:metadata", "f:annotations", &mark];
-
-    let mut managers = items(&workload["metadata"]["managedFields"]).to_vec();
-    let mut taken = json!({});
-    for entry in managers.iter_mut().filter(|entry| !is_own(entry)) {
-        let Some(mut fields) = meta::remove(entry, &TEMPLATE_FIELDS) else { continue };
-        if let Some(kept) = meta::remove(&mut fields, &mark_path) {
-            meta::set(entry, &[&TEMPLATE_FIELDS[..], &mark_path].concat(), kept);
-            drop_empty_parents(&mut fields, &mark_path[..2]);
-        }
-        drop_empty_parents(entry, &TEMPLATE_FIELDS[..2]);
-        merge_fields(&mut taken, &fields);
-    }
-    if taken == json!({}) {
-        return None;
-    }
-
-    managers.retain(|entry| entry["fieldsV1"].is_object());
-    if !managers.iter().any(is_own) {
-        managers.push(json!({"manager": FIELD_MANAGER, "operation": "Apply",
-            "apiVersion": workload["apiVersion"], "fieldsType": "FieldsV1"}));
-    }
-
-    let own = managers.iter_mut().find(|entry| is_own(entry))?;
-    merge_fields(&mut own["fieldsV1"]["f:spec"]["f:template"], &taken);
-    Some(managers)
-}
-
-/// In a set of fields, an empty map would stand for the parent field itself.
-fn drop_empty_parents(fields: &mut Value, path: &[&str]) {
-    for length in (1..=path.len()).rev() {
-        let children = meta::at(fields, &path[..length]).and_then(Value::as_object);
-        if children.is_some_and(|children| children.keys().all(|key| key == ".")) {
-            meta::remove(fields, &path[..length]);
-        }
-    }
-}
-
-fn merge_fields(all: &mut Value, more: &Value) {
-    if all.is_null() {
-        *all = json!({});
-    }
-    for (key, fields) in more.as_object().into_iter().flatten() {
-        merge_fields(&mut all[key], fields);
-    }
-}
-
 /// Returns the UIDs of some pods.
 pub(super) fn uids<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
     pods.into_iter().filter_map(|pod| pod.metadata.uid.clone()).collect()
@@ -207,28 +170,6 @@ pub(super) fn uids<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_stack_takes_all_of_a_template_but_the_mark_of_a_restart() {
-        let entry = |manager: &str, operation: &str, template: Value| {
-            let fields = json!({"f:spec": {"f:template": template}});
-            json!({"manager": manager, "operation": operation, "fieldsV1": fields})
-        };
-        let workload = |managers: &[&Value]| json!({"metadata": {"managedFields": managers}});
-        let mark = json!({"f:metadata": {"f:annotations": {format!("f:{RESTART_TIME}"): {}}}});
-
-        let own = entry(FIELD_MANAGER, "Apply", json!({"f:spec": {"f:hostname": {}}}));
-        let restart = entry("kubectl-rollout", "Update", mark);
-        assert_eq!(with_own_template(&workload(&[&own, &restart])), None);
-
-        let edit = entry("kubectl-edit", "Update", json!({"f:spec": {"f:subdomain": {}}}));
-        let both =
-            entry(FIELD_MANAGER, "Apply", json!({"f:spec": {"f:hostname": {}, "f:subdomain": {}}}));
-        assert_eq!(
-            with_own_template(&workload(&[&own, &restart, &edit])),
-            Some(vec![both, restart])
-        );
-    }
 
     #[test]
     fn an_existing_pvc_keeps_its_class_and_only_grows() {

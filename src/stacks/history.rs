@@ -163,6 +163,11 @@ pub(super) fn images_of(record: &Record) -> Pins {
     pins.collect()
 }
 
+/// Whether a deployment with these changes only repeats the latest revision, and so gets none of its own.
+pub(super) fn repeats(latest: &Revision, changes: &[String]) -> bool {
+    latest.outcome == Outcome::Succeeded && changes.is_empty()
+}
+
 /// Lets a prepared deployment begin its changes.
 pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, found: Acceptance) {
     let Some(mut revision) = status.history.pop() else { return };
@@ -207,7 +212,7 @@ pub(super) fn accept(stack: &Stack, status: &mut StackStatus, record: Parts, fou
     // A deployment that changes nothing must not become the target of the next rollback. Its files may
     // differ all the same, and `stack env` needs the new ones.
     match status.history.iter_mut().rfind(|earlier| earlier.record.is_some()) {
-        Some(latest) if latest.outcome == Outcome::Succeeded && revision.changes.is_empty() => {
+        Some(latest) if repeats(latest, &revision.changes) => {
             latest.record = revision.record;
             latest.private_data = revision.private_data;
             // The stack may have begun or ceased to follow Git.

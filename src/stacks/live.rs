@@ -1,24 +1,26 @@
 //! What the cluster has of one stack.
 //!
-//! It is read from the API for each pass, because a step must see the effect of the step before it.
+//! It is read from the API for each pass, because a step must see the effect of the step before it. Decoding
+//! costs far more than listing, so a pass takes the objects that have not changed from the pass before it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
 use super::error::Result;
+use super::managed_fields::is_applied;
 use super::objects::PVC;
 use super::objects::{
     Kind, POD, REPLICA_SET, WORKLOADS, annotation, display_name, is_among, kind, service_label,
 };
-use super::scope::Scope;
+use super::scope::{Scope, decode};
 use crate::client::ListOptions;
 use crate::model::predicates::is_terminal;
 use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods::{self, Counts};
 use crate::object::annotations::SERVICE_LABEL;
 use crate::object::well_known::annotation::REVISION;
-use crate::object::{Status, Value, meta};
+use crate::object::{Status, Value, meta, raw_json};
 use crate::reconcile::Object;
 
 #[derive(Default)]
@@ -38,33 +40,114 @@ pub(super) struct Live {
     pub failed_checks: BTreeMap<String, String>,
 }
 
+/// Identifies one state of one object.
+#[derive(PartialEq, Eq, Hash)]
+struct Version {
+    uid: String,
+    resource_version: String,
+}
+
+impl Version {
+    fn new(uid: &str, resource_version: &str) -> Self {
+        Self { uid: uid.to_owned(), resource_version: resource_version.to_owned() }
+    }
+
+    fn of_json(json: &[u8]) -> Option<Self> {
+        let metadata = raw_json::member(json, "metadata")?;
+        let text = |key| serde_json::from_slice::<String>(raw_json::member(metadata, key)?).ok();
+        Some(Self { uid: text("uid")?, resource_version: text("resourceVersion")? })
+    }
+}
+
+/// The objects of an earlier reading.
+struct Decoded {
+    pods: HashMap<Version, Pod>,
+    others: HashMap<Version, Value>,
+}
+
+impl Decoded {
+    fn of(live: Live) -> Self {
+        let pods = live.pods.into_values().flatten().chain(live.one_offs);
+        let pods = pods.map(|pod| (Version::new(pod.uid(), &pod.revision().to_string()), pod));
+
+        let sets = live.sets.into_values().flatten();
+        let others = live.objects.into_values().chain(sets).chain(live.claims);
+        let others = others.map(|object| {
+            (Version::new(meta::uid(&object), meta::resource_version(&object)), object)
+        });
+        Self { pods: pods.collect(), others: others.collect() }
+    }
+
+    fn pod(&mut self, json: &[u8]) -> Result<Pod> {
+        if let Some(pod) = Version::of_json(json).and_then(|version| self.pods.remove(&version)) {
+            return Ok(pod);
+        }
+
+        let mut pod = Pod::from_json(json).map_err(Status::internal)?;
+        pod.metadata.managed_fields = None;
+        Ok(pod)
+    }
+
+    fn other(&mut self, kind: Kind, json: &[u8]) -> Result<Value> {
+        match Version::of_json(json).and_then(|version| self.others.remove(&version)) {
+            Some(object) => Ok(object),
+            None => Ok(decode(kind, json)?),
+        }
+    }
+}
+
 impl Live {
     /// Reads the workloads with their ReplicaSets, pods and PVCs, and the objects of some `more` kinds.
     pub(super) async fn read(scope: &Scope, more: &[&[Kind]]) -> Result<Self> {
         let mut live = Self::default();
-        for object in
-            scope.list(&[&WORKLOADS[..], &[REPLICA_SET, POD, PVC], &more.concat()].concat()).await?
-        {
-            if POD.matches(&object) {
-                let service = service_label(&object).to_owned();
-                let pod = Pod::from_value(object).map_err(Status::internal)?;
-                if !is_one_off(&pod) {
-                    live.pods.entry(service).or_default().push(pod);
-                } else if !is_terminal(&pod) {
-                    live.one_offs.push(pod);
+        live.refresh(scope, more).await?;
+        Ok(live)
+    }
+
+    /// Like [`Self::read`], but decodes only the objects that have changed.
+    pub(super) async fn refresh(&mut self, scope: &Scope, more: &[&[Kind]]) -> Result<()> {
+        let mut earlier = Decoded::of(std::mem::take(self));
+
+        // In this order, no pod is older than the numbers in its workload's status.
+        for kind in [&WORKLOADS[..], &[REPLICA_SET, POD, PVC], &more.concat()].concat() {
+            for json in scope.list_json(kind).await? {
+                match kind.name == POD.name {
+                    true => self.add_pod(earlier.pod(&json)?),
+                    false => self.add(earlier.other(kind, &json)?),
                 }
-            } else if PVC.matches(&object) {
-                live.claims.push(object);
-            } else if REPLICA_SET.matches(&object) {
-                let owner =
-                    meta::controller_of(&object).map_or("", |owner| meta::text(owner, &["uid"]));
-                live.sets.entry(owner.to_owned()).or_default().push(object);
-            } else if meta::owners(&object).is_empty() {
-                // An object with an owner has the label only because its controller has copied it.
-                live.objects.insert(display_name(&object), object);
             }
         }
-        Ok(live)
+        Ok(())
+    }
+
+    fn add_pod(&mut self, pod: Pod) {
+        if !is_one_off(&pod) {
+            self.pods.entry(service_of(&pod).to_owned()).or_default().push(pod);
+        } else if !is_terminal(&pod) {
+            self.one_offs.push(pod);
+        }
+    }
+
+    fn add(&mut self, object: Value) {
+        if PVC.matches(&object) {
+            self.claims.push(object);
+        } else if REPLICA_SET.matches(&object) {
+            let owner =
+                meta::controller_of(&object).map_or("", |owner| meta::text(owner, &["uid"]));
+            self.sets.entry(owner.to_owned()).or_default().push(object);
+        } else if meta::owners(&object).is_empty() {
+            // An object with an owner has the label only because its controller has copied it.
+            self.objects.insert(display_name(&object), object);
+        }
+    }
+
+    /// Whether the cluster has an object as `wanted` describes it, so that applying it would change nothing.
+    pub(super) fn has_applied(&self, wanted: &Value) -> bool {
+        let present = match PVC.matches(wanted) {
+            true => self.claims.iter().find(|claim| meta::name(claim) == meta::name(wanted)),
+            false => self.get(wanted),
+        };
+        present.is_some_and(|present| is_applied(present, wanted))
     }
 
     /// Reads why health checks fail, if any pod may have such a problem.

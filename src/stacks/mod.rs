@@ -17,6 +17,8 @@
 //! | [`prepare`], [`preparations`] | turn a spec into a record beside the passes, and change nothing |
 //! | [`plan`] | the pure planner: the next steps, and the state of each service |
 //! | [`execute`] | the executor, which takes the steps as the author |
+//! | [`managed_fields`] | tells whether an object is as a manifest wants it, and so needs no step |
+//! | [`together`] | makes many requests at the same time |
 //! | [`operation`], [`stop_marks`] | stop, start and restart services in place, without a revision |
 //! | [`history`], [`changes`], [`conditions`] | the revisions, what each has changed, and the summary |
 //! | [`takeover`], [`pins`] | stacks and pods from before the controller |
@@ -48,6 +50,7 @@ mod keep;
 mod left_images;
 mod left_variables;
 mod live;
+mod managed_fields;
 mod new_images;
 mod nodes;
 mod objects;
@@ -67,6 +70,7 @@ mod takeover;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod together;
 mod undo;
 mod wanted;
 mod watches;

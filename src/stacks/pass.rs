@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::Node;
 use super::data;
 use super::error::{Error, Result};
 use super::live::Live;
-use super::objects::{NETWORK, ROUTES};
+use super::objects::{DATA, Kind, NETWORK, ROUTES};
 use super::plan::clocks::Clocks;
 use super::plan::{self, Facts, Step};
 use super::preparations::{Preparations, Progress, Started};
-use super::prepare::{Prepared, source};
+use super::prepare::{Finished, Prepared, source};
 use super::scope::Scope;
 use super::{
     collect, conditions, execute, git, history, isolation, left_images, operation, pins, remove,
@@ -41,6 +41,8 @@ pub(super) struct Memory {
     operation_clocks: Clocks,
     record: Option<(Parts, Arc<Record>)>,
     preparation: Option<Started>,
+    /// What the previous pass has read.
+    live: Live,
     /// Why the latest pass could not isolate services, until the controller has reported that.
     pub refused_policies: Vec<String>,
 }
@@ -57,6 +59,15 @@ pub(super) fn stage(status: &StackStatus) -> Stage {
     status.deployment.as_ref().map_or(Stage::Ended, |rollout| rollout.stage)
 }
 
+/// Returns the kinds that the planner needs at a stage, besides those that every pass reads.
+fn kinds_for(stage: Stage) -> &'static [&'static [Kind]] {
+    match stage {
+        Stage::Preparing | Stage::Ended => &[],
+        Stage::Configuring => &[&NETWORK, &ROUTES, &DATA],
+        Stage::Routing | Stage::Updating | Stage::Retiring => &[&NETWORK, &ROUTES],
+    }
+}
+
 impl Pass<'_> {
     /// Returns the stored status, and when the next pass is due if nothing changes before.
     pub(super) async fn run(&mut self) -> status::Result<(StackStatus, Option<Duration>)> {
@@ -67,7 +78,13 @@ impl Pass<'_> {
         };
 
         let failure = match result {
-            Ok(wake_in) => return self.store(&status).await.map(|()| (status, wake_in)),
+            Ok(wake_in) => {
+                self.store(&status).await?;
+                if stage(&status) == Stage::Preparing && !self.stack.is_deleting() {
+                    self.start_preparation(&status);
+                }
+                return Ok((status, wake_in));
+            }
             Err(Error::Passing(failure)) => failure,
             Err(refusal) => status::Status::internal(refusal),
         };
@@ -108,8 +125,9 @@ impl Pass<'_> {
             return Ok(None);
         }
 
-        let mut live =
-            Live::read(scope, if is_changing { &[&NETWORK, &ROUTES] } else { &[] }).await?;
+        let mut live = std::mem::take(&mut self.memory.live);
+        live.refresh(scope, kinds_for(if is_new { Stage::Preparing } else { stage(stored) }))
+            .await?;
         let mut wake_in = None;
         if history::has_valid_name(self.stack) {
             staging::reconcile(scope, self.stack, &live, status).await?;
@@ -130,6 +148,7 @@ impl Pass<'_> {
 
         if is_new {
             self.begin(&live, status).await?;
+            wake_in = status.is_operating().then_some(Duration::ZERO).or(wake_in);
         } else if stored.is_operating() {
             wake_in = self.operate(&live, status).await?.or(wake_in);
         } else {
@@ -164,6 +183,10 @@ impl Pass<'_> {
             wake_in = schedules::run(scope, &live, status).await?.into_iter().chain(wake_in).min();
         }
         conditions::summarize(status, &live, scope.context.clock.now());
+
+        if status.is_deploying() || status.is_operating() {
+            self.memory.live = live;
+        }
         Ok(wake_in)
     }
 
@@ -217,35 +240,83 @@ impl Pass<'_> {
         live: &mut Live,
         status: &mut StackStatus,
     ) -> Result<Option<Duration>> {
-        match stage(status) {
-            Stage::Ended => Ok(None),
-            Stage::Preparing => self.prepare(status).await.map(|()| None),
-            _ => self.take_steps(live, status).await,
+        let mut due_in = match stage(status) {
+            Stage::Ended => return Ok(None),
+            Stage::Preparing => {
+                if !self.follow_preparation(status).await? {
+                    return Ok(None);
+                }
+                live.refresh(&self.scope, kinds_for(Stage::Configuring)).await?;
+                Some(Duration::ZERO)
+            }
+            _ => {
+                let steps = self.plan(live, status).await?;
+                if !steps.is_empty() {
+                    self.take_steps(&steps, status).await?;
+                    return Ok(self.memory.clocks.wake_in());
+                }
+                self.memory.clocks.wake_in()
+            }
+        };
+
+        // As long as there is no step to take, the next pass would see the same objects. So one pass ends a
+        // deployment that changes nothing. A step must wait until the status that leads to it is stored.
+        while due_in == Some(Duration::ZERO) && stage(status) != Stage::Ended {
+            let mut next = status.clone();
+            if !self.plan(live, &mut next).await?.is_empty() || next == *status {
+                break;
+            }
+            *status = next;
+            due_in = self.memory.clocks.wake_in();
+        }
+        Ok(due_in)
+    }
+
+    /// Starts the preparation, unless it runs. A preparation may copy or restore data, so `status` must have
+    /// been stored.
+    fn start_preparation(&mut self, status: &StackStatus) {
+        if self.memory.preparation.is_none() {
+            let stack = Stack { status: status.clone(), ..self.stack.clone() };
+            self.memory.preparation = Some(self.preparations.start(&self.scope, stack));
         }
     }
 
-    async fn prepare(&mut self, status: &mut StackStatus) -> Result<()> {
-        let stack = || Stack { status: status.clone(), ..self.stack.clone() };
-        let started = self
-            .memory
-            .preparation
-            .get_or_insert_with(|| self.preparations.start(&self.scope, stack()));
-
+    /// Shows what the preparation is doing, and accepts its result. Returns whether it has ended.
+    async fn follow_preparation(&mut self, status: &mut StackStatus) -> Result<bool> {
+        let Some(started) = &self.memory.preparation else { return Ok(false) };
         match started.take_progress() {
-            Progress::Running(message) if message.is_empty() => {}
-            Progress::Running(message) => status
-                .deployment
-                .iter_mut()
-                .for_each(|rollout| rollout.message.clone_from(&message)),
+            Progress::Running(message) => {
+                if let Some(rollout) = status.deployment.as_mut().filter(|_own| !message.is_empty())
+                {
+                    rollout.message = message;
+                }
+                Ok(false)
+            }
             Progress::Done(result) => {
                 self.memory.preparation = None;
-                let Prepared { record, mut found } = (*result)?;
-                staging::accept(record.copy.as_ref(), status);
-                found.images = history::images_of(&record);
-                super::new_images::plan::note_accepted(status, &record);
-                history::accept(self.stack, status, self.scope.write_record(record).await?, found);
+                self.accept((*result)?, status).await.map(|()| true)
             }
         }
+    }
+
+    async fn accept(&mut self, finished: Finished, status: &mut StackStatus) -> Result<()> {
+        let Finished { prepared: Prepared { record, mut found }, same_record } = finished;
+        staging::accept(record.copy.as_ref(), status);
+        found.images = history::images_of(&record);
+        super::new_images::plan::note_accepted(status, &record);
+
+        // Only a deployment that adds no revision may keep the record, because revisions are told apart by it.
+        let latest =
+            status.latest_accepted().filter(|latest| history::repeats(latest, &found.changes));
+        let latest = latest.and_then(|latest| latest.record.as_ref());
+        let record = Arc::new(record);
+        let parts = match same_record.filter(|same| Some(same) == latest) {
+            Some(parts) => parts,
+            None => self.scope.write_record(record.clone()).await?,
+        };
+
+        self.memory.record = Some((parts.clone(), record));
+        history::accept(self.stack, status, parts, found);
         Ok(())
     }
 
@@ -261,14 +332,11 @@ impl Pass<'_> {
         Ok(record)
     }
 
-    async fn take_steps(
-        &mut self,
-        live: &mut Live,
-        status: &mut StackStatus,
-    ) -> Result<Option<Duration>> {
+    /// Returns the next steps, and advances the status as if they had been taken.
+    async fn plan(&mut self, live: &mut Live, status: &mut StackStatus) -> Result<Vec<Step>> {
         let Some(parts) = status.deployment.as_ref().and_then(|rollout| rollout.record.clone())
         else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         let record = self.record(&parts).await?;
         let scope = &self.scope;
@@ -295,20 +363,23 @@ impl Pass<'_> {
             now: clock.now(),
         };
         self.memory.clocks.begin(clock.monotonic());
-        let steps = plan::plan(facts, status, &mut self.memory.clocks);
+        Ok(plan::plan(facts, status, &mut self.memory.clocks))
+    }
 
-        if let Some(rollout) = status.deployment.as_mut().filter(|_rollout| !steps.is_empty()) {
-            execute::run(&scope.author(&rollout.author).await?, &steps, rollout).await?;
+    async fn take_steps(&mut self, steps: &[Step], status: &mut StackStatus) -> Result<()> {
+        let scope = &self.scope.clone();
+        let Some(rollout) = status.deployment.as_mut() else { return Ok(()) };
+        execute::run(&scope.author(&rollout.author).await?, steps, rollout).await?;
 
-            if let Some(&Step::FindPorts { is_last_try }) = steps.last()
-                && let Some(amended) =
-                    source::with_found_ports(scope, self.stack, rollout, &record, is_last_try)
-                        .await?
-            {
-                rollout.stage = Stage::Configuring;
-                history::replace_record(status, &parts, &scope.write_record(amended).await?);
-            }
+        let Some(&Step::FindPorts { is_last_try }) = steps.last() else { return Ok(()) };
+        let Some(parts) = rollout.record.clone() else { return Ok(()) };
+        let record = self.record(&parts).await?;
+
+        let amended = source::with_found_ports(scope, self.stack, rollout, &record, is_last_try);
+        if let Some(amended) = amended.await? {
+            rollout.stage = Stage::Configuring;
+            history::replace_record(status, &parts, &scope.write_record(amended).await?);
         }
-        Ok(self.memory.clocks.wake_in())
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::error::{Error, Result};
-use super::prepare::{self, Prepared};
+use super::prepare::{self, Finished};
 use super::scope::Scope;
 use crate::model::stack::kind::Stack;
 use crate::reconcile::{Object, ObjectKey, Queue};
@@ -21,7 +21,7 @@ const PREPARATIONS_PER_NAMESPACE: usize = 2;
 pub(super) enum Progress {
     /// With what it is doing, if that is worth telling.
     Running(String),
-    Done(Box<Result<Prepared>>),
+    Done(Box<Result<Finished>>),
 }
 
 /// A preparation that has been started. Dropping it cancels the preparation.

@@ -12,13 +12,16 @@ use super::live::Live;
 use super::objects::{DATA, NETWORK, ROUTES, WORKLOADS};
 use super::plan::routes::specificity;
 use super::plan::stopping;
-use super::scope::{Scope, if_found};
-use super::{collect, conditions, execute, history, left_images, left_variables, staging};
+use super::scope::{Author, Scope, if_found};
+use super::together::all_together;
+use super::{
+    collect, conditions, execute, history, left_images, left_variables, staging, stop_marks,
+};
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::stack::kind::{Outcome, Stack, StackStatus};
 use crate::model::stack::one_off::ONE_OFF;
-use crate::object::meta;
 use crate::object::stack::FINALIZER;
+use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,17 +91,22 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
     // The names, policies and secrets stay for the services that are still saving their work.
     let now = scope.context.clock.now();
     let stopping = stopping::next(&Vec::from_iter(live.workloads()), live, now);
-    for workload in stopping.due {
-        execute::delete(&author, workload, REASON).await?;
-    }
+    let due = stopping.due.iter();
+    all_together(due.map(|workload| delete_workload(&author, live, workload))).await?;
     if !stopping.is_done || live.one_offs.iter().any(|pod| stopping::is_stopping(pod, now)) {
         return Ok(false);
     }
 
-    for object in live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA)) {
-        execute::delete(&author, object, REASON).await?;
-    }
+    let rest = live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA));
+    all_together(rest.map(|object| execute::delete(&author, object, REASON))).await?;
     Ok(true)
+}
+
+async fn delete_workload(author: &Author, live: &Live, workload: &Value) -> Result<()> {
+    // The controller marks the pods as itself, and must not stop them for a user who may not remove them.
+    author.check_deletion(workload).await?;
+    stop_marks::stop_for_good(&author.scope, live, workload).await?;
+    execute::delete(author, workload, REASON).await
 }
 
 async fn release(

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use k8s_openapi::api::authorization::v1::SubjectAccessReview;
 use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
@@ -58,24 +59,34 @@ pub(super) fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>
     }
 }
 
-/// Lists a kind. One that the cluster does not serve has no objects.
+/// Lists the JSON of a kind's objects. A kind that the cluster does not serve has none.
+async fn list_json(
+    client: &dyn Client,
+    kind: Kind,
+    namespace: &str,
+    selector: &str,
+) -> status::Result<Vec<Bytes>> {
+    let options = ListOptions { label_selector: selector.to_owned(), ..ListOptions::default() };
+    let listed = if_found(client.list(&Target::all(&kind.gvr(), namespace), &options).await)?;
+    Ok(listed.unwrap_or_default().items)
+}
+
+/// Decodes an item of a list, which need not name its kind.
+pub(super) fn decode(kind: Kind, json: &[u8]) -> status::Result<Value> {
+    let mut object: Value = serde_json::from_slice(json).map_err(Status::internal)?;
+    object["apiVersion"] = kind.api_version.into();
+    object["kind"] = kind.name.into();
+    Ok(object)
+}
+
 async fn list(
     client: &dyn Client,
     kind: Kind,
     namespace: &str,
     selector: &str,
 ) -> status::Result<Vec<Value>> {
-    let options = ListOptions { label_selector: selector.to_owned(), ..ListOptions::default() };
-    let listed = if_found(client.list(&Target::all(&kind.gvr(), namespace), &options).await)?;
-
-    let mut objects = Vec::new();
-    for bytes in listed.unwrap_or_default().items {
-        let mut object: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
-        object["apiVersion"] = kind.api_version.into();
-        object["kind"] = kind.name.into();
-        objects.push(object);
-    }
-    Ok(objects)
+    let listed = list_json(client, kind, namespace, selector).await?;
+    listed.iter().map(|json| decode(kind, json)).collect()
 }
 
 async fn unpack<T: DeserializeOwned + Send + 'static>(parts: &Parts, bytes: Vec<u8>) -> Result<T> {
@@ -125,6 +136,11 @@ impl Scope {
     /// Lists the objects that have the stack's label.
     pub(super) async fn list(&self, kinds: &[Kind]) -> Result<Vec<Value>> {
         self.select(kinds, &self.selector()).await
+    }
+
+    /// Like [`Self::list`], without decoding the objects.
+    pub(super) async fn list_json(&self, kind: Kind) -> Result<Vec<Bytes>> {
+        Ok(list_json(self.client(), kind, &self.namespace, &self.selector()).await?)
     }
 
     /// Lists objects of the stack's namespace.
@@ -328,6 +344,13 @@ impl Author {
             self.scope.log_deletion(object, &self.user.name, reason);
         }
         Ok(())
+    }
+
+    /// Fails if [`Self::delete`] would be refused.
+    pub(super) async fn check_deletion(&self, object: &Value) -> Result<()> {
+        let options = DeleteOptions { dry_run: true, ..DeleteOptions::default() };
+        let checked = if_found(self.client.delete(&self.target(object)?, &options).await);
+        checked.map(drop).map_err(|status| Error::of_request(&display_name(object), status))
     }
 
     /// Whether the user has a permission in the stack's namespace.

@@ -9,12 +9,13 @@ use serde_json::json;
 use super::error::Result;
 use super::live::Live;
 use super::scope::{Scope, if_found};
+use super::together::all_together;
 use crate::client::{PatchKind, WriteOptions};
 use crate::model::predicates::is_terminal;
 use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods;
 use crate::object::Value;
-use crate::object::lifecycle::{RESTART_REQUEST, RestartRequest, STOPPED};
+use crate::object::lifecycle::{RESTART_REQUEST, RestartRequest, STOPPED, stopped_value};
 use crate::object::stack::Submission;
 use crate::reconcile::Object;
 
@@ -36,6 +37,7 @@ pub(super) fn restart_request(submission: &Submission, timeout: Option<u32>) -> 
 
 /// Makes the pods follow their workloads. A pod may have been created just before its workload changed.
 pub(super) async fn reconcile(scope: &Scope, live: &Live) -> Result<()> {
+    let mut patches = Vec::new();
     for workload in live.workloads() {
         let mark = stop_mark(workload);
         let mut outdated = match mark {
@@ -46,7 +48,18 @@ pub(super) async fn reconcile(scope: &Scope, live: &Live) -> Result<()> {
 
         outdated.retain(|pod| pod.annotation(STOPPED) != mark);
         for pod in outdated.into_iter().filter(|pod| mark.is_none() || !has_ended(pod)) {
-            annotate(scope, pod, json!({STOPPED: mark})).await?;
+            patches.push(annotate(scope, pod, json!({STOPPED: mark})));
+        }
+    }
+    all_together(patches).await
+}
+
+/// Stops the ready pods of a workload that is about to be deleted. A node lets a deleted pod serve for another
+/// second while its successor takes over, but these have none.
+pub(super) async fn stop_for_good(scope: &Scope, live: &Live, workload: &Value) -> Result<()> {
+    for pod in live.pods_of_workload(workload) {
+        if pods::is_ready(pod) && !pods::should_be_stopped(pod) {
+            annotate(scope, pod, json!({STOPPED: stopped_value(None)})).await?;
         }
     }
     Ok(())

@@ -7,9 +7,8 @@ use anyhow::Context as _;
 use k8s_openapi::Resource;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{
-    Node, NodeSelectorRequirement, PersistentVolumeClaim, Pod, PodTemplateSpec,
-};
+use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::output::Key;
 use crate::model::stack::one_off::is_one_off;
@@ -58,16 +57,8 @@ impl ClusterState {
         for object in &cluster.deployed {
             match meta::text(object, &["kind"]) {
                 Pod::KIND => state.add_pod(&decode(object)?),
-                Deployment::KIND => {
-                    let Deployment { metadata, spec, .. } = decode(object)?;
-                    let key = Key::new(Deployment::KIND, &metadata);
-                    state.add_workload(key, spec.unwrap_or_default().template);
-                }
-                Job::KIND => {
-                    let Job { metadata, spec, .. } = decode(object)?;
-                    let key = Key::new(Job::KIND, &metadata);
-                    state.add_workload(key, spec.unwrap_or_default().template);
-                }
+                Deployment::KIND => state.add_workload(Deployment::KIND, object),
+                Job::KIND => state.add_workload(Job::KIND, object),
                 _ => {}
             }
         }
@@ -93,9 +84,11 @@ impl ClusterState {
         }
     }
 
-    fn add_workload(&mut self, key: Key, template: PodTemplateSpec) {
-        if let Some(node) = bound_node(template) {
-            self.bound_nodes.insert(key, node);
+    fn add_workload(&mut self, kind: &'static str, workload: &Value) {
+        if let Some(node) = bound_node(workload) {
+            let name = Some(meta::name(workload).to_owned());
+            let key = Key::new(kind, &ObjectMeta { name, ..ObjectMeta::default() });
+            self.bound_nodes.insert(key, node.to_owned());
         }
     }
 
@@ -147,11 +140,10 @@ fn decode<T: Object>(object: &Value) -> anyhow::Result<T> {
         .with_context(|| format!("cannot decode the {} {:?}", T::KIND, meta::name(object)))
 }
 
-fn bound_node(template: PodTemplateSpec) -> Option<String> {
-    let affinity = template.spec?.affinity?.node_affinity?;
-    let required = affinity.required_during_scheduling_ignored_during_execution?;
-    let fields = required.node_selector_terms.first()?.match_fields.as_ref()?;
-    fields.first()?.values.as_ref()?.first().cloned()
+fn bound_node(workload: &Value) -> Option<&str> {
+    let affinity = &workload["spec"]["template"]["spec"]["affinity"]["nodeAffinity"];
+    let terms = &affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"];
+    terms[0]["matchFields"][0]["values"][0].as_str()
 }
 
 /// `label` is the value that a node has for the constraint's key.

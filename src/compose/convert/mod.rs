@@ -148,7 +148,7 @@ pub(crate) struct Workload {
 }
 
 /// An object that the stack uses and does not create.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct External {
     pub kind: String,
     pub name: String,

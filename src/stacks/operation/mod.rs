@@ -20,6 +20,7 @@ use super::error::{Error, Result};
 use super::live::Live;
 use super::plan::clocks::Clocks;
 use super::scope::{Author, Scope};
+use super::together::all_together;
 use super::{execute, history, stop_marks};
 use crate::client::PatchKind;
 use crate::compose::record::Record;
@@ -83,9 +84,8 @@ pub(super) async fn advance(
         if !steps.is_empty() {
             let author = scope.author(&before.author).await?;
             let request = stop_marks::restart_request(&before.author, operation.timeout_seconds);
-            for step in &steps {
-                take(&author, step, operation, &request).await?;
-            }
+            // Each step is for another service, and the planner has held back those that must wait.
+            all_together(steps.iter().map(|step| take(&author, step, operation, &request))).await?;
         }
         Ok(())
     };

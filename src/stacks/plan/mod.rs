@@ -153,6 +153,12 @@ impl Planner<'_> {
         spec.map_or(Duration::MAX, start_timeout)
     }
 
+    /// Applies those of the objects that the cluster does not have in that form.
+    fn apply(&mut self, mut objects: Vec<Value>) {
+        objects.retain(|object| !self.facts.live.has_applied(object));
+        self.steps.extend(objects.into_iter().map(Step::Apply));
+    }
+
     fn delete(&mut self, object: &Value) {
         add_line(&mut self.rollout.notes, &format!("{} deleted", display_name(object)));
         self.steps.push(Step::Delete(object.clone()));
@@ -197,7 +203,7 @@ impl Planner<'_> {
         let objects = record.objects.iter().filter(|object| !routes::is_route(object));
         let objects = objects.filter(|object| !is_untouched(record, object));
         let objects = objects.filter(|object| !(is_rollback && PVC.matches(object)));
-        self.steps.extend(objects.filter_map(|object| transition.form_of(object)).map(Step::Apply));
+        self.apply(objects.filter_map(|object| transition.form_of(object)).collect());
 
         // A proxy holds the ports that the ingress needs, and a policy may keep the new version from
         // starting.
@@ -251,7 +257,7 @@ impl Planner<'_> {
         let (wanted, unwanted) =
             routes::present_forms(self.facts.record, self.facts.live, &self.rollout.waiting_hosts);
         let wanted = wanted.into_iter().filter(|route| !is_untouched(self.facts.record, route));
-        self.steps.extend(wanted.map(Step::Apply));
+        self.apply(wanted.collect());
         unwanted.into_iter().for_each(|route| self.delete(route));
     }
 

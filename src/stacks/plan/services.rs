@@ -9,13 +9,14 @@ use super::{Facts, Planner, Step, stopping};
 use crate::compose::project::model::Dependency;
 use crate::compose::record::ServiceRecord;
 use crate::model::stack::kind::{Phase, ServiceProgress};
+use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods;
 use crate::object::annotations::TRIAL;
 use crate::object::lifecycle::{STOPPED, stopped_value};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::nodes;
-use crate::stacks::objects::{display_name, set_annotation, template_mut};
+use crate::stacks::objects::{display_name, set_annotation, template_hash, template_mut};
 
 /// How long an update waits for a node that has stopped taking pods since the preparation.
 const NODE_PATIENCE: Duration = Duration::from_secs(120);
@@ -37,7 +38,7 @@ fn is_met(dependency: &Dependency, phase: Phase) -> Option<bool> {
     }
 }
 
-impl Planner<'_> {
+impl<'f> Planner<'f> {
     pub(super) fn start_services(&mut self) {
         let Facts { record, live, .. } = self.facts;
         let by_uid =
@@ -64,7 +65,13 @@ impl Planner<'_> {
                     let replaced = replaced.filter(|pod| progress.replaces.contains(pod.uid()));
                     self.steps.extend(replaced.map(|pod| Step::Delete(pod.to_value())));
                     let manifest = self.manifest(service, &progress);
-                    self.steps.push(Step::Deploy { service: name.clone(), manifest });
+                    match self.workload_to_keep(&manifest, &progress) {
+                        Some(workload) => {
+                            progress.template = template_hash(workload);
+                            self.clocks.wake_within(Duration::ZERO);
+                        }
+                        None => self.steps.push(Step::Deploy { service: name.clone(), manifest }),
+                    }
 
                     if progress.restarts {
                         let running = live.running_pods(&service.manifest).into_iter();
@@ -79,6 +86,20 @@ impl Planner<'_> {
             }
             self.rollout.services.insert(name.clone(), progress);
         }
+    }
+
+    /// Returns a service's live workload, if deploying the service would change nothing.
+    fn workload_to_keep(&self, manifest: &Value, progress: &ServiceProgress) -> Option<&'f Value> {
+        let live = self.facts.live;
+        let workload = live.get(manifest)?;
+
+        // Applying the workload also proves the author's right to replace or restart its pods.
+        let affects_pods = progress.is_changed
+            || progress.runs_again
+            || progress.restarts
+            || !progress.replaces.is_empty()
+            || stop_mark(workload).is_some();
+        (!affects_pods && live.has_applied(manifest)).then_some(workload)
     }
 
     /// Returns the workload to apply. The version that serves may be another one than at the preparation, for

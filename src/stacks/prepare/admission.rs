@@ -1,5 +1,7 @@
 //! Asks the API server in dry runs whether it would take a revision's objects, and the pods of its workloads.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use serde_json::json;
 
@@ -11,8 +13,10 @@ use crate::model::stack::pods;
 use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Refusals, Result};
-use crate::stacks::execute::{adapted_to, get_own, needs_replacement, with_own_template};
+use crate::stacks::execute::{adapted_to, get_own, needs_replacement};
+use crate::stacks::managed_fields::with_own_template;
 use crate::stacks::objects::{PVC, display_name, kind, pod_of};
+use crate::stacks::together::together;
 
 /// The user who creates the pods of Deployments. Admission treats the other workloads' controllers alike.
 const POD_CREATOR: &str = "system:serviceaccount:kube-system:replicaset-controller";
@@ -49,16 +53,33 @@ impl Preparation<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<()> {
         let mut refusals = Refusals::default();
-        let workloads = services.iter().map(|name| &record.services[name].workload.object);
-        for object in record.objects.iter().chain(workloads) {
-            warnings
-                .extend(refusals.note(self.validate_object(object).await)?.into_iter().flatten());
+        let objects = self.objects_to_validate(record, services);
+        for result in together(objects.iter().map(|object| self.validate_object(object))).await {
+            warnings.extend(refusals.note(result)?.into_iter().flatten());
         }
 
         for external in &record.external {
             refusals.note(self.check_external(external).await)?;
         }
         refusals.finish()
+    }
+
+    /// Returns the objects that the cluster does not have in that form. The first object of each kind is
+    /// among them in any case, because it shows whether the author may write that kind.
+    fn objects_to_validate<'r>(&self, record: &'r Record, services: &[String]) -> Vec<&'r Value> {
+        let objects = record.objects.iter().map(|object| (object, self.live.has_applied(object)));
+        let workloads = services
+            .iter()
+            .map(|name| (&record.services[name].workload.object, self.unchanged.contains(name)));
+
+        let mut kinds = BTreeSet::new();
+        let mut chosen = Vec::new();
+        for (object, is_applied) in objects.chain(workloads) {
+            if kinds.insert(kind(object)) || !is_applied {
+                chosen.push(object);
+            }
+        }
+        chosen
     }
 
     async fn validate_object(&self, wanted: &Value) -> Result<Vec<String>> {

@@ -26,6 +26,7 @@ use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::object::{Value, meta};
 use crate::stacks::error::{Error, Result};
 use crate::stacks::execute::uids;
+use crate::stacks::managed_fields::is_template_applied;
 use crate::stacks::objects::{
     DEPENDS_ON, display_name, kind, restart_mark, service_label, set_annotation, template,
     template_mut,
@@ -175,20 +176,34 @@ impl Preparation<'_> {
     ) -> Result<Option<(Value, Revision<'_>)>> {
         for revision in self.revisions(current) {
             let candidate = in_form_of(wanted, service, &revision.template);
-            let mut planned = template(&candidate).clone();
-            set_annotation(&mut planned, RESTART_TIME, restart_mark(current));
-
-            // The server adds defaults, so only it can tell whether two templates are equal.
-            let patch = json!([{"op": "replace", "path": "/spec/template", "value": planned}]);
-            let is_same = match self.author.patch(current, PatchKind::Json, patch, true).await {
-                Err(Error::Refused(_)) => false,
-                planned => *template(&planned?) == revision.template,
-            };
+            let is_same = self.has_template(current, &candidate, &revision.template).await?;
             if is_same && self.runs_image(current, &revision, &service.image, pin).await {
                 return Ok(Some((candidate, revision)));
             }
         }
         Ok(None)
+    }
+
+    /// Whether the workload `current` would have the pod template `other` once `candidate` is applied.
+    async fn has_template(
+        &self,
+        current: &Value,
+        candidate: &Value,
+        other: &Value,
+    ) -> Result<bool> {
+        if is_template_applied(current, candidate) {
+            return Ok(template(current) == other);
+        }
+
+        let mut planned = template(candidate).clone();
+        set_annotation(&mut planned, RESTART_TIME, restart_mark(current));
+
+        // The server adds defaults, so only it can tell whether two templates are equal.
+        let patch = json!([{"op": "replace", "path": "/spec/template", "value": planned}]);
+        match self.author.patch(current, PatchKind::Json, patch, true).await {
+            Err(Error::Refused(_)) => Ok(false),
+            planned => Ok(template(&planned?) == other),
+        }
     }
 
     /// Returns the revisions that serve, and then the workload's own. After a failed update, these differ.

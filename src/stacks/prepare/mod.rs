@@ -51,17 +51,26 @@ use super::changes::{self, Remarks};
 use super::error::{Refusals, Result};
 use super::history::Acceptance;
 use super::live::Live;
-use super::objects::{NETWORK, PVC, ROUTES, image};
+use super::objects::{DATA, NETWORK, PVC, ROUTES, image};
 use super::scope::{Author, Scope};
+use super::together::together;
 use crate::client::ListOptions;
 use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::model::stack::kind::{Rollout, Stack};
+use crate::model::stack::parts::Parts;
 use crate::object::Value;
 
 pub(super) struct Prepared {
     pub record: Record,
     pub found: Acceptance,
+}
+
+/// The result of a whole preparation.
+pub(super) struct Finished {
+    pub prepared: Prepared,
+    /// Where the latest revision has a record with the same content, which then need not be written.
+    pub same_record: Option<Parts>,
 }
 
 /// Tells the user what a preparation is waiting for.
@@ -75,6 +84,8 @@ struct Preparation<'a> {
     nodes: Vec<Node>,
     /// All PVCs of the namespace.
     claims: Vec<Value>,
+    /// The services whose workloads are as in the latest revision, both in the files and in the cluster.
+    unchanged: BTreeSet<String>,
     report: Report<'a>,
 }
 
@@ -83,10 +94,10 @@ pub(super) async fn run(
     stack: &Stack,
     rollout: &Rollout,
     report: Report<'_>,
-) -> Result<Prepared> {
+) -> Result<Finished> {
     let mut preparation = Preparation::new(scope, stack, rollout, report).await?;
-    let latest = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
-    let latest = scope.read_record_if_whole(latest).await?;
+    let parts = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
+    let latest = scope.read_record_if_whole(parts).await?;
 
     let Prepared { mut record, mut found } = match (&stack.spec.copy, &stack.spec.update) {
         (Some(request), _) => Box::pin(preparation.copy_original(request, rollout)).await?,
@@ -103,16 +114,10 @@ pub(super) async fn run(
     });
     let mut remarks =
         Remarks { left_alone: found.services.keys().cloned().collect(), ..Remarks::default() };
+    preparation.unchanged = preparation.unchanged_services(&record, latest.as_ref());
     preparation.validate(&record, &names, &mut found.warnings).await?;
 
-    let mut pods = BTreeMap::<String, Admitted>::new();
-    for (name, service) in
-        record.services.iter_mut().filter(|(name, _)| names.binary_search(name).is_ok())
-    {
-        let admitted = preparation.admit(&service.workload.object).await?;
-        service.image = admitted.image().unwrap_or(image(&service.workload.object)).to_owned();
-        pods.insert(name.clone(), admitted);
-    }
+    let pods = preparation.admit_all(&mut record, &names).await?;
     preparation.check_ports(&record, &pods, rollout.prune).await?;
     if stack.spec.project.is_some() && !stack.spec.variables_only {
         // So far, the record has only the images of the services that the deployment leaves alone.
@@ -127,7 +132,7 @@ pub(super) async fn run(
     let restored = preparation.restore_if_asked(&record, &mut found.notes).await?;
 
     // The pulls may have taken long.
-    preparation.live = Live::read(scope, &[&NETWORK, &ROUTES]).await?;
+    preparation.live.refresh(scope, &[&NETWORK, &ROUTES]).await?;
     remarks.changed_files = preparation.adapt_all(&mut record, &pods, rollout, &mut found).await?;
     preparation.restart_dependents(&record, &mut found.services);
 
@@ -141,7 +146,12 @@ pub(super) async fn run(
     found.changes.extend(restored);
     describe_data(&record, &mut found);
     preparation.copy_data(&record, &mut found).await?;
-    Ok(Prepared { record, found })
+
+    // Whoever reads a record gets it with these.
+    record.add_missing_policies();
+    let is_same = latest.is_some_and(|latest| latest.has_content_of(&record));
+    let same_record = parts.filter(|_parts| is_same).cloned();
+    Ok(Finished { prepared: Prepared { record, found }, same_record })
 }
 
 fn describe_data(record: &Record, found: &mut Acceptance) {
@@ -184,11 +194,43 @@ impl<'a> Preparation<'a> {
         Ok(Self {
             stack,
             author: scope.author(&rollout.author).await?,
-            live: Live::read(scope, &[&NETWORK, &ROUTES]).await?,
+            live: Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?,
             nodes: scope.list_of("", &ListOptions::default()).await?,
             claims: scope.select(&[PVC], "").await?,
+            unchanged: BTreeSet::new(),
             report,
         })
+    }
+
+    fn unchanged_services(&self, record: &Record, latest: Option<&Record>) -> BTreeSet<String> {
+        let earlier = latest.iter().flat_map(|latest| &latest.services);
+        let unchanged = earlier.filter(|(name, earlier)| {
+            let service = record.services.get(*name);
+            service.is_some_and(|service| service.workload == earlier.workload)
+                && self.live.has_applied(&earlier.manifest)
+        });
+        unchanged.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the pods of some services as admission would change them, and notes their images.
+    async fn admit_all(
+        &self,
+        record: &mut Record,
+        names: &[String],
+    ) -> Result<BTreeMap<String, Admitted>> {
+        let workloads = names.iter().map(|name| &record.services[name].workload.object);
+        let results = together(workloads.map(|workload| self.admit(workload))).await;
+
+        let mut pods = BTreeMap::new();
+        for (name, admitted) in names.iter().zip(results) {
+            let admitted = admitted?;
+            if let Some(service) = record.services.get_mut(name) {
+                let own = image(&service.workload.object);
+                service.image = admitted.image().unwrap_or(own).to_owned();
+            }
+            pods.insert(name.clone(), admitted);
+        }
+        Ok(pods)
     }
 
     /// Adapts the workloads of `pods` to what runs now, and returns the tasks whose files have changed.
@@ -203,8 +245,11 @@ impl<'a> Preparation<'a> {
         let mut changed_files = BTreeSet::new();
         let mut refusals = Refusals::default();
 
-        for (name, admitted) in pods {
-            let adapted = self.adapt(record, &record.services[name], &outlook).await;
+        let wanted: &Record = record;
+        let services = pods.keys().map(|name| &wanted.services[name]);
+        let results = together(services.map(|own| self.adapt(wanted, own, &outlook))).await;
+
+        for ((name, admitted), adapted) in pods.iter().zip(results) {
             let Some(mut adapted) = refusals.note(adapted)? else { continue };
 
             self.force_new_pods(name, &mut adapted);

@@ -140,7 +140,11 @@ impl Preparation<'_> {
             .first()
             .copied()
             .filter(|_pod| !is_job && !recreates(manifest));
-        let sockets = match old_pod {
+        // A service that keeps its pods keeps the order of its updates too, so its node need not be asked.
+        let stays = keeps_trial
+            && !progress.is_changed
+            && self.unchanged.contains(&service.workload.service);
+        let sockets = match old_pod.filter(|_pod| !stays) {
             Some(pod) => nodes::sockets(&self.scope().context.nodes, pod).await,
             None => None,
         };

@@ -91,6 +91,34 @@ async fn a_deployment_of_chosen_services_leaves_the_others_as_they_are() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unchanged_deployment_writes_only_its_status_but_undoes_an_edit() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    let again = |text: &str| StackSpec { request: text.to_owned(), ..project(["1", "1", "1"]) };
+    stack.submit(again("first")).await;
+    let record = stack.status().history[0].record.clone();
+
+    // One pass begins the deployment, and the next one ends it.
+    stack.world.server.take_log();
+    stack.request("again".to_owned(), |stack| stack.spec = again("second"));
+    stack.run_for(2, 0.0).await;
+    let status = stack.status();
+    assert_eq!(status.deployment.unwrap().outcome, Outcome::Succeeded);
+    assert_eq!((status.history.len(), &status.history[0].record), (1, &record));
+
+    // The author's only writes are dry runs: one for a Deployment, one for a policy and one for a Service.
+    let log = stack.world.server.take_log();
+    assert_eq!(log.iter().filter(|request| request.user == "author").count(), 3, "{log:?}");
+
+    let mut web = stack.world.all(DEPLOYMENT).remove(1);
+    web["spec"]["template"]["spec"]["containers"][0]["args"][2] = json!("edited");
+    stack.world.server.put(&DEPLOYMENT.gvr(), web);
+    stack.run_for(SETTLE_SECONDS, 0.0).await;
+    assert_eq!(stack.submit(again("third")).await, ["start web edited", "start web 1"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_service_that_is_left_alone_keeps_its_access_control() {
     let tasks = Tasks::new();
     let mut stack = Simulation::new(1, &tasks);
