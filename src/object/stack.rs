@@ -32,6 +32,11 @@ pub(crate) const REMOVAL_FAILED: &str = "RemovalFailed";
 /// Where a Stack has its [`Submission`].
 pub(crate) const SUBMITTED: [&str; 2] = ["status", "submitted"];
 
+/// The flags of a spec that are meant for one request. The API server removes them from the next spec if that
+/// has the same private data, as it does after a patch.
+pub(crate) const SINGLE_USE_FLAGS: [&str; 5] =
+    ["variablesOnly", "newVolumes", "renewAnonymousVolumes", "forceRecreate", "noStart"];
+
 pub(crate) fn is_stack(gvr: &Gvr) -> bool {
     gvr.group == GROUP && gvr.resource == PLURAL
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::kind::Write;
 use crate::api::metadata::ORPHAN;
-use crate::object::stack::{FINALIZER, REMOVING, SUBMITTED, Submission};
+use crate::object::stack::{FINALIZER, REMOVING, SINGLE_USE_FLAGS, SUBMITTED, Submission};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
@@ -34,12 +34,10 @@ pub(super) fn drop_earlier_request(new: &mut Value, old: &Value) {
         meta::remove(new, &["spec", "copy"]);
     }
 
-    // `ctl` writes new private data for each of its requests.
+    // `ctl` writes new private data for each request that has such a flag.
     let data = &old["spec"]["privateData"];
     if data.is_object() && new["spec"]["privateData"] == *data {
-        let single_use =
-            ["variablesOnly", "newVolumes", "renewAnonymousVolumes", "forceRecreate", "noStart"];
-        for field in single_use.into_iter().filter(|field| old["spec"][field] == true) {
+        for field in SINGLE_USE_FLAGS.into_iter().filter(|field| old["spec"][field] == true) {
             meta::remove(new, &["spec", field]);
         }
     }

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::kind::{RESTORING, Stack, StackSpec, Stage, object_names};
 use super::parts::{self, LEFT_BY, Parts, PartsError, REFERENCE};
 use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
-use crate::object::stack::FIELD_MANAGER;
+use crate::object::stack::{FIELD_MANAGER, SINGLE_USE_FLAGS};
 use crate::object::{Status, Value, meta, status};
 use crate::reconcile::Object;
 use crate::stdx::ids;
@@ -107,6 +107,29 @@ impl Requests<'_> {
         let (parts, secrets) = parts::pack(stack.name(), stack.generation() + 1, data)?;
         self.create_secrets(secrets).await?;
         Ok(parts)
+    }
+
+    /// Returns the private data of the Stack's present spec, if a new `spec` with `data` only repeats that.
+    /// Those Secrets stay until the spec changes, and [`Self::submit`] notices such a change.
+    pub(crate) async fn stored_already(
+        &self,
+        stack: &Stack,
+        spec: &StackSpec,
+        data: &(impl Serialize + Sync),
+    ) -> Option<Parts> {
+        let parts = stack.spec.private_data.clone()?;
+        let request = stack.spec.request.clone();
+        let repeated = StackSpec { request, private_data: Some(parts.clone()), ..spec.clone() };
+        if repeated != stack.spec {
+            return None;
+        }
+
+        let flags = json!(StackSpec { project: None, ..repeated });
+        if SINGLE_USE_FLAGS.iter().any(|flag| flags[*flag] == true) {
+            return None;
+        }
+        let stored: Value = parts.read(self.client, self.namespace).await.ok()?;
+        (stored == serde_json::to_value(data).ok()?).then_some(parts)
     }
 
     /// Creates the Secrets that [`parts::pack`] has returned.

@@ -191,18 +191,18 @@ async fn deploy(command: ForServices<Deploy>, global: &GlobalFlags) -> Result<()
     let Words { all, operands } =
         command.words(if follows_git { Operands::None } else { Operands::Project });
     let mut deploy = command.flags;
-    let chosen = name::choose_for_project(global, &all, operands, &deploy.project).await?;
+    let session = &objects::open_session(global)?;
+    let chosen = name::choose_for_project(global, session, &all, operands, &deploy.project).await?;
 
     let global = &chosen.flags(global);
     deploy.project.name = chosen.name;
     deploy.services = chosen.operands;
-    deploy.run(global).await
+    deploy.run(global, session).await
 }
 
 async fn print_config(command: Named<Config>, global: &GlobalFlags) -> Result<()> {
-    let Words { all, operands } = command.words();
     let Config { mut project, output } = command.flags;
-    let chosen = name::choose_for_project(global, &all, operands, &project).await?;
+    let chosen = name::choose_for_files(global, command.name.as_deref(), &project).await?;
 
     project.name.clone_from(&chosen.name);
     project.print(&chosen.flags(global), output == "compose")
@@ -258,7 +258,10 @@ impl OnStack {
         };
 
         let Words { all, operands } = self.words()?;
-        let session = &Session::open(global)?;
+        let session = &match self {
+            Self::Logs(_) | Self::Cp(_) => Session::open(global)?,
+            _ => objects::open_session(global)?,
+        };
         let chosen = name::choose(global, session, &all, operands).await?;
         let stack = &objects::Stack { session, name: &chosen.name, namespace: &chosen.namespace };
         let services = &chosen.operands;

@@ -1,18 +1,18 @@
 //! Finds the containers of a service, and opens sessions in them. `exec`, `run`, `cp` and `logs` share this.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use http::Request;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::objects::{self, Stack, decode};
+use super::objects::{self, Stack};
 use super::{SERVICE_LABEL, STACK_LABEL};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::streaming::remote_command::{self, Socket, StreamOptions};
 use crate::client::http::{escape, object_path};
 use crate::compose::names::label_value;
-use crate::model::stack::kind::Phase;
+use crate::model::stack::kind::{Phase, Stack as StackObject};
 use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::{command, pods};
 use crate::object::Status;
@@ -21,7 +21,6 @@ use crate::reconcile::Object;
 
 /// How long a command waits for the container that a deployment is starting.
 const START_PATIENCE: Duration = Duration::from_secs(120);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A request for a session in the container of a service's pod.
 pub(super) struct SessionRequest<'a> {
@@ -67,28 +66,28 @@ fn keep_newest_version(all: &mut Vec<Pod>) {
     all.retain(|pod| is_one_off(pod) || newest.as_ref().is_none_or(|newest| owner(pod) == *newest));
 }
 
-impl Stack<'_> {
-    /// Returns how far the deployment in progress has come with a service, if it changes that.
-    async fn phase_of_update(&self, service: &str) -> Option<Phase> {
-        let status = self.find().await.ok()??.status;
-        let progress = status.deployment.as_ref()?.services.get(service)?;
-        (status.is_deploying() && progress.is_changed).then_some(progress.phase)
-    }
+/// Returns how far the deployment in progress has come with a service, if it changes that.
+fn phase_of_update(stack: &StackObject, service: &str) -> Option<Phase> {
+    let progress = stack.status.deployment.as_ref()?.services.get(service)?;
+    (stack.status.is_deploying() && progress.is_changed).then_some(progress.phase)
+}
 
+impl Stack<'_> {
     /// Waits until a service that is being deployed has a new container, so that a script can run a command
     /// right after `deploy --detach`. Returns whether the earlier version may run beside that.
     async fn wait_for_new_container(&self, service: &str) -> bool {
-        let started = Instant::now();
-        let mut phase = self.phase_of_update(service).await;
-        if phase == Some(Phase::Starting) {
-            notice!("Waiting until {service} has started.");
-        }
+        let Ok(Some(mut object)) = self.find().await else { return false };
+        let is_ready =
+            |stack: &StackObject| phase_of_update(stack, service) != Some(Phase::Starting);
 
-        while phase == Some(Phase::Starting) && started.elapsed() < START_PATIENCE {
-            tokio::time::sleep(START_POLL_INTERVAL).await;
-            phase = self.phase_of_update(service).await;
+        if !is_ready(&object) {
+            notice!("Waiting until {service} has started.");
+            let waited =
+                tokio::time::timeout(START_PATIENCE, self.wait_for(&object, is_ready)).await;
+            let Ok(Ok(latest)) = waited else { return false };
+            object = latest;
         }
-        phase == Some(Phase::Started)
+        phase_of_update(&object, service) == Some(Phase::Started)
     }
 
     /// Lists the pods of a service's newest version, and those of its one-off commands. Fails if there are
@@ -98,8 +97,7 @@ impl Stack<'_> {
         let has_two_versions = self.wait_for_new_container(service).await;
 
         let selector = format!("{STACK_LABEL}={name},{SERVICE_LABEL}={}", label_value(service));
-        let mut found: Vec<Pod> =
-            decode(objects::list(session, &["pods"], namespace, &selector).await?)?;
+        let mut found: Vec<Pod> = objects::list_of(session, namespace, &selector).await?;
         if has_two_versions {
             keep_newest_version(&mut found);
         }

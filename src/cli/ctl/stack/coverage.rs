@@ -21,7 +21,7 @@ use crate::object::annotations::STACK_LABEL;
 use crate::object::well_known::annotation::BETA_STORAGE_PROVISIONER;
 use crate::reconcile::Object;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Protection {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use serde::Deserialize;
 
 use super::coverage::Coverage;
 use super::files::LocalDisk;
@@ -116,6 +117,7 @@ impl std::str::FromStr for Scale {
 /// From here on, text for people goes to standard error.
 pub(super) async fn prepare_for_run(
     global: &GlobalFlags,
+    session: &Session,
     project: ProjectFlags,
     service: &str,
     no_deps: bool,
@@ -129,11 +131,10 @@ pub(super) async fn prepare_for_run(
         git: GitFlags::default(),
         waiting: Waiting::default(),
     };
-    let deployed = deploy.deploy(global).await?;
+    let deployed = deploy.deploy(global, session).await?;
 
     let parts = deployed.status.latest_accepted().and_then(|latest| latest.record.as_ref());
     let parts = parts.context("the stack has no revision")?;
-    let session = Session::open(global)?;
     let mut record: Record = parts.read(&session.http, deployed.namespace()).await?;
     let prepared = record.services.remove(service);
     Ok(prepared.with_context(|| format!("the stack has no service {service:?}"))?.manifest)
@@ -150,10 +151,10 @@ struct Builds {
 }
 
 impl Deploy {
-    pub(crate) async fn run(&self, global: &GlobalFlags) -> Result<()> {
+    pub(crate) async fn run(&self, global: &GlobalFlags, session: &Session) -> Result<()> {
         match self.follows_git() {
-            true => Box::pin(self.follow_branch(global)).await,
-            false => self.deploy(global).await.map(drop),
+            true => Box::pin(self.follow_branch(global, session)).await,
+            false => self.deploy(global, session).await.map(drop),
         }
     }
 
@@ -161,11 +162,10 @@ impl Deploy {
         self.git.git.is_some()
     }
 
-    async fn follow_branch(&self, global: &GlobalFlags) -> Result<()> {
+    async fn follow_branch(&self, global: &GlobalFlags, session: &Session) -> Result<()> {
         ensure!(self.services.is_empty(), "--git deploys all services; choose some with --profile");
         let name = &self.project.name;
         let namespace = &namespace_of(global, name);
-        let session = &Session::open(global)?;
         let stack = &Stack { session, name, namespace };
 
         let mut change = self.git.change(stack, &self.project).await?;
@@ -179,10 +179,9 @@ impl Deploy {
         self.git.run(stack, change, &self.waiting).await
     }
 
-    async fn deploy(&self, global: &GlobalFlags) -> Result<StackObject> {
+    async fn deploy(&self, global: &GlobalFlags, session: &Session) -> Result<StackObject> {
         let name = &self.project.name;
         let namespace = &namespace_of(global, name);
-        let session = &Session::open(global)?;
         let stack = &Stack { session, name, namespace };
         let disk = &LocalDisk::default();
         let warnings = &mut Warnings::default();
@@ -204,7 +203,9 @@ impl Deploy {
         let newer = if has_routers { definitions::install(global, session).await? } else { None };
         let stack = &Stack { session: newer.as_ref().unwrap_or(session), name, namespace };
 
-        stack.create_namespace().await?;
+        if basis.is_none() {
+            stack.create_namespace().await?;
+        }
         let builds = self.build(stack, &project, &chosen, &submission.spec).await?;
         if let Some(leftovers) = &leftovers {
             leftovers.import(stack, submission.spec.local_node.clone()).await?;
@@ -304,14 +305,19 @@ impl Deploy {
         warnings: &mut Warnings,
     ) -> Result<(Project, Submission)> {
         let options = Options { services: self.services.clone(), ..self.project.options()? };
-        let (mut project, source) = variables::load(stack, object, &options, disk).await?;
+        let (loaded, deployed, nodes) = tokio::join!(
+            variables::load(stack, object, &options, disk),
+            routes_and_services(stack, object),
+            objects::list(stack.session, &["nodes"], "", "")
+        );
+        let (mut project, source) = loaded?;
         let has_disabled_services = source.declared_services.len() > project.services.len();
-        let deployed = routes_and_services(stack, object).await?;
+        let deployed = deployed?;
         let mut submission = self.project.submission(&mut project, source, &deployed, warnings)?;
 
         // A user who may not list nodes can pass --local-node.
         let spec = &mut submission.spec;
-        let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
+        let nodes = empty_if_unreadable(nodes);
         if let Some(name) = &spec.local_node {
             let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
             ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
@@ -412,6 +418,13 @@ pub(super) async fn print_data(stack: &Stack<'_>, deployed: &StackObject) -> Res
     Ok(())
 }
 
+/// The part of a [`Record`] that has the stack's routes and Services. The workloads are far larger.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RecordedObjects {
+    objects: Vec<Value>,
+}
+
 /// Returns the objects that tell which sites the stack has. The latest revision knows them even if somebody
 /// has deleted or edited a route.
 pub(super) async fn routes_and_services(
@@ -420,7 +433,7 @@ pub(super) async fn routes_and_services(
 ) -> Result<Vec<Value>> {
     let latest = object.and_then(|object| object.status.latest_accepted()?.record.as_ref());
     if let Some(parts) = latest {
-        match parts.read::<Record>(&stack.session.http, stack.namespace).await {
+        match parts.read::<RecordedObjects>(&stack.session.http, stack.namespace).await {
             Err(PartsError::Damaged(_)) => {}
             record => return Ok(record.context("cannot read the stack's sites")?.objects),
         }

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::objects::{self, Stack, WORKLOADS, decode, empty_if_unreadable, explicit_namespace};
+use super::objects::{self, Stack, WORKLOADS, empty_if_unreadable, explicit_namespace};
 use super::rollback;
 use super::{SERVICE_LABEL, STACK_LABEL, label};
 use crate::cli::ctl::diagnosis::text::line;
 use crate::cli::ctl::output::{self, ColumnWidths, notice};
-use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::cli::ctl::session::GlobalFlags;
 use crate::compose::names::label_value;
 use crate::model::stack::command;
 use crate::model::stack::kind::{Revision, Stack as StackObject, StackStatus};
@@ -20,8 +20,6 @@ use crate::model::stack::operation::is_off;
 use crate::model::stack::pods::{self, Counts, Health};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
-
-const STACKS: &str = "stacks.stack.clusterd.io";
 
 pub(super) fn print_table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Result<()> {
     let header = header.iter().map(|title| (*title).to_owned()).collect();
@@ -41,7 +39,7 @@ struct Summary<'a> {
 }
 
 pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
-    let session = &Session::open(global)?;
+    let session = &objects::open_session(global)?;
     let mut namespace = explicit_namespace(global).unwrap_or("");
     let mut workloads = objects::list(session, &WORKLOADS, namespace, STACK_LABEL).await;
     if namespace.is_empty() && workloads.as_ref().is_err_and(objects::is_forbidden) {
@@ -51,9 +49,11 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
     }
     let workloads = workloads?;
 
-    let pods: Vec<Pod> = empty_if_unreadable(
-        objects::list(session, &["pods"], namespace, STACK_LABEL).await.and_then(decode),
+    let (pods, objects) = tokio::join!(
+        objects::list_of::<Pod>(session, namespace, STACK_LABEL),
+        objects::list_of::<StackObject>(session, namespace, "")
     );
+    let pods = empty_if_unreadable(pods);
     let services_where = |select: fn(&Pod) -> bool| {
         let selected = pods.iter().filter(|pod| select(pod) && !is_one_off(*pod));
         BTreeSet::from_iter(
@@ -77,8 +77,7 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
         summary.all.insert(label(workload, SERVICE_LABEL));
     }
 
-    let objects = objects::list(session, &[STACKS], namespace, "").await;
-    let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
+    let objects = empty_if_unreadable(objects);
     for object in &objects {
         let summary = stacks.entry((object.stack_name(), object.namespace())).or_default();
         summary.state = Some(match &object.status.copy {
@@ -194,13 +193,13 @@ impl Ps {
             stack.pods(),
             stack.running_commands(),
             stack.list(&WORKLOADS),
-            objects::list(session, &[STACKS], namespace, "")
+            objects::list_of::<StackObject>(session, namespace, "")
         );
         let mut pods = pods?;
         pods.extend(commands?);
 
         let workloads = empty_if_unreadable(workloads);
-        let objects: Vec<StackObject> = empty_if_unreadable(objects.and_then(decode));
+        let objects = empty_if_unreadable(objects);
         let object = objects.into_iter().find(|object| object.stack_name() == *name);
         let status = object.unwrap_or_default().status;
 

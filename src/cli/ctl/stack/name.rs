@@ -19,10 +19,11 @@ use super::objects::{self, Stack, explicit_namespace, namespace_of, parse_name};
 use super::project::{ProjectFlags, local_options};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::{GlobalFlags, Session};
-use crate::client::{Client, ListOptions, PatchKind, Target, WriteOptions};
+use crate::client::{Client, PatchKind, WriteOptions};
 use crate::compose::project::stored::{Disk, Variables};
 use crate::compose::project::{self, Options};
 use crate::model::stack::kind::Stack as StackObject;
+use crate::object::Status;
 use crate::reconcile::Object;
 use crate::stdx::encoding::text;
 use crate::stdx::ids;
@@ -176,9 +177,24 @@ pub(crate) async fn choose(
     read(global, words, operands, &stacks)
 }
 
+/// Like [`choose_for_project`] for a command without operands. With a name, no cluster is contacted.
+pub(crate) async fn choose_for_files(
+    global: &GlobalFlags,
+    name: Option<&str>,
+    flags: &ProjectFlags,
+) -> Result<Chosen> {
+    match name {
+        Some(name) => named(name, &namespace_of(global, name), &[]),
+        None => {
+            choose_for_project(global, &Session::open(global)?, &[], Operands::None, flags).await
+        }
+    }
+}
+
 /// Returns the stack for the words of a command that loads a project.
 pub(crate) async fn choose_for_project(
     global: &GlobalFlags,
+    session: &Session,
     words: &[String],
     operands: Operands,
     flags: &ProjectFlags,
@@ -189,12 +205,18 @@ pub(crate) async fn choose_for_project(
 
     let options = flags.options()?;
     let origin = Origin::of(&options);
-    let session = &Session::open(global)?;
     let mut stacks =
         known_stacks(global, session, &folders_of(options.clone()), origin.as_ref()).await?;
 
-    // The stack's own files may have a service that has not been deployed yet.
-    for stack in stacks.iter_mut().filter(|stack| stack.has_same_files && !words.is_empty()) {
+    // The stack's own files may have a service that has not been deployed yet. They are not worth loading for
+    // the usual `deploy NAME`, which means that stack whatever its services are.
+    let is_plain = |stack: &Known| match words {
+        [word] if operands == Operands::Project => {
+            *word == stack.name && stack.namespace == namespace_of(global, word)
+        }
+        _ => words.is_empty(),
+    };
+    for stack in stacks.iter_mut().filter(|stack| stack.has_same_files && !is_plain(stack)) {
         let options =
             Options { name: stack.name.clone(), profiles: vec!["*".to_owned()], ..options.clone() };
         match project::load(&options, &RegularFiles::default(), &Variables::default()) {
@@ -317,13 +339,11 @@ async fn known_stacks(
 }
 
 async fn list_stacks(session: &Session, namespace: &str) -> Result<Vec<StackObject>> {
-    let target = Target::all(&StackObject::gvr(), namespace);
-    let listed = match session.http.list(&target, &ListOptions::default()).await {
+    match objects::list_of(session, namespace, "").await {
         // A master installs the definition of Stack a moment after its start.
-        Err(status) if status.is_not_found() => return Ok(Vec::new()),
-        listed => listed?,
-    };
-    listed.items.iter().map(|json| Ok(StackObject::from_json(json)?)).collect()
+        Err(error) if error.downcast_ref().is_some_and(Status::is_not_found) => Ok(Vec::new()),
+        listed => listed,
+    }
 }
 
 fn named(name: &str, namespace: &str, operands: &[String]) -> Result<Chosen> {

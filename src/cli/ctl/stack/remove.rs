@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::hooks::StopHooks;
-use super::objects::{POLL_INTERVAL, Stack, WORKLOADS};
+use super::objects::{Stack, WORKLOADS};
 use super::{kind, sites};
 use crate::cli::ctl::output;
-use crate::client::{Client, DeleteOptions};
+use crate::client::{Client, DeleteOptions, Target};
 use crate::model::stack::kind::Stack as StackObject;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
@@ -40,14 +41,15 @@ fn describe(objects: &[Value], fate: &str) -> String {
 
 pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -> Result<()> {
     let Stack { session, name, namespace } = stack;
-    let mut all = stack.routes().await?;
-    all.extend(stack.list(&[&WORKLOADS[..], &OTHERS].concat()).await?);
+    let resources = [&WORKLOADS[..], &OTHERS].concat();
+    let (mut all, listed, mut object, pods) =
+        tokio::try_join!(stack.routes(), stack.list(&resources), stack.find(), stack.pods())?;
+    all.extend(listed);
     // Controllers copy labels to the objects that they create.
     all.retain(|object| meta::owners(object).is_empty());
     let (claims, others): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|object| kind(object) == "PersistentVolumeClaim");
 
-    let mut object = stack.find().await?;
     if object.is_none() && !others.is_empty() {
         object = Some(stack.find_or_create().await?);
     }
@@ -56,7 +58,7 @@ pub(crate) async fn run(stack: &Stack<'_>, with_volumes: bool, wait: Duration) -
         "there is no stack {name:?} in the namespace {namespace}"
     );
 
-    let hooks = StopHooks::watch(stack, &stack.pods().await?).await;
+    let hooks = StopHooks::watch(stack, &pods).await;
     let volumes = if !with_volumes {
         Volumes::Keep
     } else if hooks.exist() && !wait.is_zero() {
@@ -108,7 +110,9 @@ fn only(uid: &str) -> DeleteOptions {
 /// since. A PVC stays until its pods are gone.
 async fn delete_claims(stack: &Stack<'_>, claims: &[Value]) -> Result<()> {
     for claim in claims {
-        stack.session.http.delete(&stack.target(claim).await?, &only(meta::uid(claim))).await?;
+        let target =
+            Target::object(&PersistentVolumeClaim::gvr(), stack.namespace, meta::name(claim));
+        stack.session.http.delete(&target, &only(meta::uid(claim))).await?;
     }
     Ok(())
 }
@@ -117,8 +121,10 @@ async fn wait_until_gone(stack: &Stack<'_>, object: Option<&StackObject>) -> Res
     if let Some(object) = object {
         stack.wait_until_removed(object).await?;
     }
+
+    let mut changes = stack.changes_of_pods(&stack.selector()).await;
     while !stack.list(&["pods"]).await?.is_empty() {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        changes.next().await;
     }
     Ok(())
 }

@@ -86,7 +86,11 @@ impl Stack<'_> {
         data: Option<&PrivateData>,
     ) -> Result<Option<StackObject>> {
         if let Some(data) = data {
-            spec.private_data = Some(self.store(stack, data).await?);
+            let stored = self.requests().stored_already(stack, &spec, data).await;
+            spec.private_data = Some(match stored {
+                Some(parts) => parts,
+                None => self.store(stack, data).await?,
+            });
         }
         Ok(self.requests().submit(stack, spec).await?)
     }
@@ -107,7 +111,7 @@ impl Stack<'_> {
     pub(super) async fn wait_for(
         &self,
         stack: &StackObject,
-        is_reached: fn(&StackObject) -> bool,
+        is_reached: impl Fn(&StackObject) -> bool,
     ) -> Result<StackObject> {
         let mut updates = self.watch(stack);
         loop {

@@ -23,7 +23,7 @@ use super::name::{self, Operands};
 use super::objects::{self, Stack, WORKLOADS};
 use super::process::{ProcessFlags, parse_later_flags, service_and_command};
 use super::project::ProjectFlags;
-use crate::cli::ctl::session::{GlobalFlags, Session};
+use crate::cli::ctl::session::GlobalFlags;
 use crate::compose::names::{label_value, object_name};
 use crate::compose::project::split_command;
 use crate::compose::record::Record;
@@ -85,8 +85,15 @@ fn parse_job_name(name: &str) -> Result<String> {
 
 impl Run {
     pub(crate) async fn run(mut self, global: &GlobalFlags) -> Result<i32> {
-        let chosen =
-            name::choose_for_project(global, &self.words, Operands::Command, &self.project).await?;
+        let session = &objects::open_session(global)?;
+        let chosen = name::choose_for_project(
+            global,
+            session,
+            &self.words,
+            Operands::Command,
+            &self.project,
+        )
+        .await?;
         self.merge(parse_later_flags("run", &chosen.operands))?;
         self.project.name.clone_from(&chosen.name);
         self.refuse_flags()?;
@@ -97,7 +104,6 @@ impl Run {
         let entrypoint = self.entrypoint.as_deref().map(split_command).transpose();
         let entrypoint = entrypoint.context("--entrypoint")?;
 
-        let session = &Session::open(global)?;
         let stack = &Stack { session, name: &chosen.name, namespace: &chosen.namespace };
         let workload = self.prepare(&chosen.flags(global), stack, service).await?;
         let object = stack.find_with_history().await?;
@@ -194,11 +200,9 @@ impl Run {
         service: &str,
     ) -> Result<Value> {
         let selector = format!("{},{SERVICE_LABEL}={}", stack.selector(), label_value(service));
-        let mut found =
-            objects::list(stack.session, &WORKLOADS, stack.namespace, &selector).await?;
+        let listed = objects::list(stack.session, &WORKLOADS, stack.namespace, &selector);
+        let (mut found, object) = tokio::try_join!(listed, stack.find())?;
         found.retain(|workload| meta::owners(workload).is_empty() && !meta::is_deleting(workload));
-
-        let object = stack.find().await?;
 
         // The files of another folder must not become the stack's by accident.
         let has_files = object.as_ref().is_none_or(|own| name::is_of_project(own, &self.project));
@@ -218,7 +222,14 @@ impl Run {
             }
             (None, _) => {
                 let project = self.project.clone();
-                return Box::pin(prepare_for_run(global, project, service, self.no_deps)).await;
+                return Box::pin(prepare_for_run(
+                    global,
+                    stack.session,
+                    project,
+                    service,
+                    self.no_deps,
+                ))
+                .await;
             }
         };
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::job::{self, Ending, LEASE};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::stack::containers::SessionRequest;
-use crate::cli::ctl::stack::objects::{self, POLL_INTERVAL, Stack, decode};
+use crate::cli::ctl::stack::objects::{self, POLL_INTERVAL, Stack};
 use crate::cli::ctl::stack::process;
 use crate::cli::ctl::streaming::remote_command::{self, Socket, StreamOptions};
 use crate::client::{Client, PatchKind, WriteOptions};
@@ -22,7 +22,8 @@ use crate::object::Status;
 use crate::reconcile::Object;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The first pause before another attempt to attach. Each further one is twice as long.
+const ATTACH_PAUSE: Duration = Duration::from_millis(2);
 /// How long a pod may have a problem, such as no node with room for it, before the command fails.
 const PROBLEM_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a start may take before the user is told how to find out why.
@@ -105,10 +106,13 @@ async fn ending_signal() -> Result<i32> {
 }
 
 impl Watched<'_> {
+    fn selector(self) -> String {
+        format!("batch.kubernetes.io/controller-uid={}", self.job.uid())
+    }
+
     async fn pod(self) -> Result<Option<Pod>> {
-        let selector = format!("batch.kubernetes.io/controller-uid={}", self.job.uid());
-        let found = objects::list(self.stack.session, &["pods"], self.stack.namespace, &selector);
-        Ok(decode(found.await?)?.pop())
+        let Stack { session, namespace, .. } = self.stack;
+        Ok(objects::list_of::<Pod>(session, namespace, &self.selector()).await?.pop())
     }
 
     async fn is_removed(self) -> bool {
@@ -120,6 +124,7 @@ impl Watched<'_> {
         let started = Instant::now();
         let mut last_fine = started;
         let mut is_told = false;
+        let mut changes = self.stack.changes_of_pods(&self.selector()).await;
 
         loop {
             let problem = match self.pod().await? {
@@ -141,7 +146,7 @@ impl Watched<'_> {
                 notice!("The command has not started yet; see `clusterd ctl {why}`.");
                 is_told = true;
             }
-            sleep((started.elapsed() / 10).clamp(START_POLL_INTERVAL, POLL_INTERVAL)).await;
+            changes.next().await;
         }
     }
 
@@ -171,6 +176,7 @@ impl Watched<'_> {
     async fn attach(self, pod: &Pod, streams: StreamOptions) -> Result<Socket> {
         let request =
             SessionRequest { pod, streams, command: &[], options: Vec::new(), variables: &[] };
+        let mut pause = ATTACH_PAUSE;
         loop {
             match self.stack.open(&request).await {
                 // The node may not have heard of its new pod yet.
@@ -181,7 +187,8 @@ impl Watched<'_> {
                 }
                 opened => return opened,
             }
-            sleep(START_POLL_INTERVAL).await;
+            sleep(pause).await;
+            pause = (2 * pause).min(POLL_INTERVAL);
         }
     }
 
@@ -230,8 +237,9 @@ impl Watched<'_> {
         let grace = pod.spec.and_then(|spec| spec.termination_grace_period_seconds).unwrap_or(0);
 
         let stopped = async {
+            let mut changes = self.stack.changes_of_pods(&self.selector()).await;
             while self.pod().await.is_ok_and(|pod| pod.as_ref().is_some_and(pods::is_running)) {
-                sleep(2 * START_POLL_INTERVAL).await;
+                changes.next().await;
             }
         };
         timeout(Duration::from_secs(grace.unsigned_abs()) + REMOVAL_PATIENCE, stopped).await.ok();

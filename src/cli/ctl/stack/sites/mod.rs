@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -39,7 +40,9 @@ const CERTIFICATE_WAIT: Duration = Duration::from_secs(60);
 const ROUTE_WAIT: Duration = Duration::from_secs(10);
 /// For so long, a failed request is repeated. The node that `why` asks may be ahead of the others.
 const VISIT_WAIT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+const CONCURRENT_CHECKS: usize = 8;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// More sites than this are not checked, so that a deployment ends in reasonable time.
 const SITES_MAX: usize = 50;
@@ -83,8 +86,10 @@ pub(crate) async fn print(stack: &Stack<'_>, sites: &[Site]) -> Result<()> {
         Checker { stack, sites, addresses: BTreeSet::new(), routes: Vec::new(), started };
     checker.read_addresses().await?;
 
-    for site in sites.iter().take(SITES_MAX) {
-        output::print(&checker.check(site).await?)?;
+    let checks = Vec::from_iter(sites.iter().take(SITES_MAX).map(|site| checker.check(site)));
+    let mut texts = stream::iter(checks).buffered(CONCURRENT_CHECKS);
+    while let Some(text) = texts.next().await {
+        output::print(&text?)?;
     }
     if sites.len() > SITES_MAX {
         output::print(&format!("{} more sites were not checked\n", sites.len() - SITES_MAX))?;
@@ -93,6 +98,11 @@ pub(crate) async fn print(stack: &Stack<'_>, sites: &[Site]) -> Result<()> {
 }
 
 impl Checker<'_> {
+    /// Waits before another attempt. A route is usually there within moments, but a certificate takes seconds.
+    async fn pause(&self) {
+        tokio::time::sleep((self.started.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+    }
+
     /// Reads the stack's routes, and waits briefly until they have addresses. The leader publishes the
     /// addresses of a new Ingress a moment after its creation.
     async fn read_addresses(&mut self) -> Result<()> {
@@ -105,7 +115,7 @@ impl Checker<'_> {
             if !self.addresses.is_empty() || self.started.elapsed() > ROUTE_WAIT {
                 return Ok(());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.pause().await;
         }
     }
 
@@ -177,7 +187,7 @@ impl Checker<'_> {
             if !has_failed || self.started.elapsed() > VISIT_WAIT {
                 return Ok(visits);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.pause().await;
         }
     }
 
@@ -216,7 +226,7 @@ impl Checker<'_> {
             if self.started.elapsed() > patience {
                 return Ok(verdict);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.pause().await;
         }
     }
 
