@@ -229,7 +229,8 @@ impl Controller for StackController {
         }
 
         let status = result.as_ref().map_or(&stack.status, |(status, _)| status);
-        if stage(status) != Stage::Ended || status.is_operating() {
+        let is_pending = status.observed_generation != stack.generation();
+        if stage(status) != Stage::Ended || status.is_operating() || is_pending {
             self.memories.lock().insert(key.clone(), (stack.uid().to_owned(), memory));
         }
         let (status, wake_in) = result?;

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
-use crate::model::stack::kind::{Phase, Stack, StackStatus, Stage};
+use crate::model::stack::kind::{Outcome, Phase, Stack, StackStatus, Stage};
 use crate::model::stack::parts::Parts;
 use crate::object::status;
 use crate::reconcile::Object;
@@ -33,6 +33,9 @@ const PIN_RETRY: Duration = Duration::from_secs(15);
 /// When to try again to create a policy that was refused. No watch reports that a quota has been raised.
 const POLICY_RETRY: Duration = Duration::from_secs(60);
 
+/// For how long a request that seems to change nothing is prepared before the status shows that it has begun.
+const UNSTORED_BEGINNING_MAX: Duration = Duration::from_millis(250);
+
 /// What the controller keeps between the passes of one deployment. Losing it costs only time.
 #[derive(Default)]
 pub(super) struct Memory {
@@ -41,6 +44,8 @@ pub(super) struct Memory {
     operation_clocks: Clocks,
     record: Option<(Parts, Arc<Record>)>,
     preparation: Option<Started>,
+    /// The generation whose preparation has started before the status showed its request.
+    prepared_ahead: Option<i64>,
     /// What the previous pass has read.
     live: Live,
     /// Why the latest pass could not isolate services, until the controller has reported that.
@@ -146,26 +151,11 @@ impl Pass<'_> {
             stop_marks::reconcile(scope, &live).await?;
         }
 
-        if is_new {
-            self.begin(&live, status).await?;
-            wake_in = status.is_operating().then_some(Duration::ZERO).or(wake_in);
-        } else if stored.is_operating() {
-            wake_in = self.operate(&live, status).await?.or(wake_in);
-        } else {
-            if !stored.is_deploying() && status.history == stored.history {
-                collect::run(scope, self.stack, status).await?;
-            }
-
-            let before = status.clone();
-            match self.deploy(&mut live, status).await {
-                Ok(due_in) => wake_in = due_in.or(wake_in),
-                Err(Error::Refused(reason)) => {
-                    *status = before;
-                    history::refuse(self.stack, status, &reason);
-                }
-                Err(passing) => return Err(passing),
-            }
+        if is_new && self.prepare_ahead(status) {
+            self.memory.live = live;
+            return Ok(Some(UNSTORED_BEGINNING_MAX));
         }
+        wake_in = self.carry_out(&mut live, status).await?.or(wake_in);
 
         let check_in = undo::reconcile(scope, self.stack, &live, status).await?;
         wake_in = check_in.into_iter().chain(wake_in).min();
@@ -190,12 +180,68 @@ impl Pass<'_> {
         Ok(wake_in)
     }
 
+    /// Advances the latest request, and returns when it needs another pass.
+    async fn carry_out(
+        &mut self,
+        live: &mut Live,
+        status: &mut StackStatus,
+    ) -> Result<Option<Duration>> {
+        let stored = &self.stack.status;
+        if stored.observed_generation != self.stack.generation() {
+            self.begin(live, status).await?;
+            if self.memory.preparation.is_none() {
+                return Ok(status.is_operating().then_some(Duration::ZERO));
+            }
+        } else if stored.is_operating() {
+            return self.operate(live, status).await;
+        } else if !stored.is_deploying() && status.history == stored.history {
+            collect::run(&self.scope, self.stack, status).await?;
+        }
+
+        let before = status.clone();
+        match self.deploy(live, status).await {
+            Err(Error::Refused(reason)) => {
+                *status = before;
+                history::refuse(self.stack, status, &reason);
+                Ok(None)
+            }
+            result => result,
+        }
+    }
+
+    /// Starts to prepare a request that has the files of the latest success, and returns whether it has. Such
+    /// a request usually changes nothing, and one write of the status then shows both its beginning and its
+    /// end.
+    fn prepare_ahead(&mut self, status: &StackStatus) -> bool {
+        let Stack { spec, status: stored, .. } = self.stack;
+        let has_same_files = stored.latest_accepted().is_some_and(|latest| {
+            latest.outcome == Outcome::Succeeded && latest.private_data == spec.private_data
+        });
+        let is_plain = spec.project.is_some() && spec.rollback.is_none() && spec.copy.is_none();
+        let is_idle = stage(stored) == Stage::Ended && !stored.is_operating() && status == stored;
+        if !(has_same_files && is_plain && is_idle) || self.memory.prepared_ahead.is_some() {
+            return false;
+        }
+
+        let mut begun = status.clone();
+        history::begin(self.stack, &mut begun);
+        if stage(&begun) == Stage::Preparing {
+            self.memory.prepared_ahead = Some(self.stack.generation());
+            self.start_preparation(&begun);
+        }
+        self.memory.prepared_ahead.is_some()
+    }
+
     /// Begins the request of a new spec, which overtakes any request in progress.
     async fn begin(&mut self, live: &Live, status: &mut StackStatus) -> Result<()> {
         let stored = &self.stack.status;
-        *self.memory = Memory::default();
-        if stage(stored) == Stage::Preparing {
-            data::cancel_operations(&self.scope).await?;
+        if self.memory.prepared_ahead != Some(self.stack.generation()) {
+            let was_preparing =
+                stage(stored) == Stage::Preparing || self.memory.preparation.is_some();
+            *self.memory = Memory::default();
+            if was_preparing {
+                data::cancel_operations(&self.scope).await?;
+            }
         }
 
         staging::begin(self.stack, live, status);
@@ -249,11 +295,14 @@ impl Pass<'_> {
                 live.refresh(&self.scope, kinds_for(Stage::Configuring)).await?;
                 Some(Duration::ZERO)
             }
-            _ => {
+            present => {
                 let steps = self.plan(live, status).await?;
                 if !steps.is_empty() {
                     self.take_steps(&steps, status).await?;
-                    return Ok(self.memory.clocks.wake_in());
+                    if present != Stage::Configuring {
+                        return Ok(self.memory.clocks.wake_in());
+                    }
+                    live.refresh(&self.scope, kinds_for(stage(status))).await?;
                 }
                 self.memory.clocks.wake_in()
             }
@@ -272,7 +321,7 @@ impl Pass<'_> {
         Ok(due_in)
     }
 
-    /// Starts the preparation, unless it runs. A preparation may copy or restore data, so `status` must have
+    /// Starts the preparation, unless it runs. That of a rollback may restore data, so its `status` must have
     /// been stored.
     fn start_preparation(&mut self, status: &StackStatus) {
         if self.memory.preparation.is_none() {
