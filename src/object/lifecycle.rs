@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// On a pod: its containers are stopped, and do not start until the annotation is removed. The value is
 /// `true`, or the seconds that replace the grace period. On a workload: its new pods get the annotation.
 pub(crate) const STOPPED: &str = "clusterd.io/stopped";
+/// On a stack's pod, with any value: no other pod takes its requests when it is deleted, so its node need not
+/// let it serve on for a moment.
+pub(crate) const NO_DRAIN: &str = "clusterd.io/no-drain";
 /// On a pod: a [`RestartRequest`]. The containers are stopped and started once for each value, also if they
 /// have ended.
 pub(crate) const RESTART_REQUEST: &str = "clusterd.io/restart-request";

@@ -63,6 +63,7 @@ async fn take(author: &Author, step: &Step, rollout: &mut Rollout) -> Result<()>
             progress.template = template_hash(&applied.object);
             applied.warnings.iter().for_each(|warning| add_line(&mut rollout.warnings, warning));
         }
+        Step::SkipDrain(pod) => stop_marks::skip_drain(&author.scope, pod).await?,
         Step::Restart(pod) => {
             let request = stop_marks::restart_request(&rollout.author, None);
             stop_marks::resume(&author.scope, pod, Some(&request)).await?;

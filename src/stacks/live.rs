@@ -19,6 +19,7 @@ use crate::model::predicates::is_terminal;
 use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods::{self, Counts};
 use crate::object::annotations::SERVICE_LABEL;
+use crate::object::lifecycle::NO_DRAIN;
 use crate::object::well_known::annotation::REVISION;
 use crate::object::{Status, Value, meta, raw_json};
 use crate::reconcile::Object;
@@ -232,6 +233,13 @@ impl Live {
     pub(super) fn pods_of_workload(&self, workload: &Value) -> Vec<&Pod> {
         let owners = self.sets_of(workload).iter().chain([workload]);
         owners.flat_map(|owner| self.owned_pods(owner)).collect()
+    }
+
+    /// Returns the pods of a workload that would serve on for a moment if they were deleted.
+    pub(super) fn draining_pods(&self, workload: &Value) -> Vec<&Pod> {
+        let mut found = self.pods_of_workload(workload);
+        found.retain(|pod| pods::is_ready(pod) && pod.annotation(NO_DRAIN).is_none());
+        found
     }
 
     /// Returns the pods of a workload's present template, or none while that is not known.

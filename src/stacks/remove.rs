@@ -103,9 +103,9 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
 }
 
 async fn delete_workload(author: &Author, live: &Live, workload: &Value) -> Result<()> {
-    // The controller marks the pods as itself, and must not stop them for a user who may not remove them.
-    author.check_deletion(workload).await?;
-    stop_marks::stop_for_good(&author.scope, live, workload).await?;
+    for pod in live.draining_pods(workload) {
+        stop_marks::skip_drain(&author.scope, pod).await?;
+    }
     execute::delete(author, workload, REASON).await
 }
 

@@ -346,13 +346,6 @@ impl Author {
         Ok(())
     }
 
-    /// Fails if [`Self::delete`] would be refused.
-    pub(super) async fn check_deletion(&self, object: &Value) -> Result<()> {
-        let options = DeleteOptions { dry_run: true, ..DeleteOptions::default() };
-        let checked = if_found(self.client.delete(&self.target(object)?, &options).await);
-        checked.map(drop).map_err(|status| Error::of_request(&display_name(object), status))
-    }
-
     /// Whether the user has a permission in the stack's namespace.
     pub(super) async fn may(&self, verb: &str, group: &str, resource: &str) -> Result<bool> {
         let User { name, uid, groups, extra } = &self.user;

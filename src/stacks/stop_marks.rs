@@ -15,7 +15,7 @@ use crate::model::predicates::is_terminal;
 use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods;
 use crate::object::Value;
-use crate::object::lifecycle::{RESTART_REQUEST, RestartRequest, STOPPED, stopped_value};
+use crate::object::lifecycle::{NO_DRAIN, RESTART_REQUEST, RestartRequest, STOPPED};
 use crate::object::stack::Submission;
 use crate::reconcile::Object;
 
@@ -37,32 +37,30 @@ pub(super) fn restart_request(submission: &Submission, timeout: Option<u32>) -> 
 
 /// Makes the pods follow their workloads. A pod may have been created just before its workload changed.
 pub(super) async fn reconcile(scope: &Scope, live: &Live) -> Result<()> {
-    let mut patches = Vec::new();
-    for workload in live.workloads() {
-        let mark = stop_mark(workload);
-        let mut outdated = match mark {
-            Some(_) => live.pods_of_workload(workload),
-            // A deployment that updates a stopped service must not start the version that it replaces.
-            None => live.new_pods(workload),
-        };
-
-        outdated.retain(|pod| pod.annotation(STOPPED) != mark);
-        for pod in outdated.into_iter().filter(|pod| mark.is_none() || !has_ended(pod)) {
-            patches.push(annotate(scope, pod, json!({STOPPED: mark})));
-        }
-    }
-    all_together(patches).await
+    let workloads = live.workloads();
+    all_together(workloads.map(|own| pass_on(scope, live, own, stop_mark(own)))).await
 }
 
-/// Stops the ready pods of a workload that is about to be deleted. A node lets a deleted pod serve for another
-/// second while its successor takes over, but these have none.
-pub(super) async fn stop_for_good(scope: &Scope, live: &Live, workload: &Value) -> Result<()> {
-    for pod in live.pods_of_workload(workload) {
-        if pods::is_ready(pod) && !pods::should_be_stopped(pod) {
-            annotate(scope, pod, json!({STOPPED: stopped_value(None)})).await?;
-        }
-    }
-    Ok(())
+/// Gives the pods of a workload the `mark` that it has.
+pub(super) async fn pass_on(
+    scope: &Scope,
+    live: &Live,
+    workload: &Value,
+    mark: Option<&str>,
+) -> Result<()> {
+    let mut outdated = match mark {
+        Some(_) => live.pods_of_workload(workload),
+        // A deployment that updates a stopped service must not start the version that it replaces.
+        None => live.new_pods(workload),
+    };
+
+    outdated.retain(|pod| pod.annotation(STOPPED) != mark && (mark.is_none() || !has_ended(pod)));
+    all_together(outdated.into_iter().map(|pod| annotate(scope, pod, json!({STOPPED: mark})))).await
+}
+
+/// Has a pod that is about to be deleted without a successor get its stop signal at once.
+pub(super) async fn skip_drain(scope: &Scope, pod: &Pod) -> Result<()> {
+    annotate(scope, pod, json!({NO_DRAIN: "true"})).await
 }
 
 /// Lets a pod run. With a `request`, its container starts again even if it runs or has ended.

@@ -14,9 +14,9 @@ use super::ops::try_inspect;
 use super::plan::{FailedProbe, Round};
 use super::probe_types::ProbeKind;
 use super::{OperationResult, Worker, hooks};
-use crate::model::stack::pods::{is_ready, should_be_stopped};
+use crate::model::stack::pods::is_ready;
 use crate::object::annotations::STACK_LABEL;
-use crate::object::lifecycle::{FAILED_PRE_STOP, HOOK_TIME_MAX};
+use crate::object::lifecycle::{FAILED_PRE_STOP, HOOK_TIME_MAX, NO_DRAIN};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{Container, EngineError};
@@ -141,10 +141,9 @@ pub(super) struct KillContainerOperation {
 impl KillContainerOperation {
     pub(super) async fn run(mut self) -> Option<Container> {
         // In Kubernetes, a preStop hook that sleeps does this. A Compose file has no reason to have one.
-        // A service that is stopped on purpose has no other pod that could take the requests.
         let pod = &self.model.pod;
         let served_stack = pod.is_deleting() && pod.label(STACK_LABEL).is_some() && is_ready(pod);
-        if served_stack && !self.grace.is_zero() && !should_be_stopped(pod) {
+        if served_stack && !self.grace.is_zero() && pod.annotation(NO_DRAIN).is_none() {
             tokio::time::sleep(DRAIN_TIME).await;
         }
 

@@ -85,7 +85,8 @@ pub(super) async fn advance(
             let author = scope.author(&before.author).await?;
             let request = stop_marks::restart_request(&before.author, operation.timeout_seconds);
             // Each step is for another service, and the planner has held back those that must wait.
-            all_together(steps.iter().map(|step| take(&author, step, operation, &request))).await?;
+            all_together(steps.iter().map(|step| take(&author, live, step, operation, &request)))
+                .await?;
         }
         Ok(())
     };
@@ -102,6 +103,7 @@ pub(super) async fn advance(
 
 async fn take(
     author: &Author,
+    live: &Live,
     step: &Step<'_>,
     operation: &Operation,
     request: &str,
@@ -111,6 +113,7 @@ async fn take(
             let mark = stopped_value(operation.timeout_seconds);
             let patch = json!({"metadata": {"annotations": {STOPPED: mark}}});
             author.patch(workload, PatchKind::Merge, patch, false).await?;
+            stop_marks::pass_on(&author.scope, live, workload, Some(&mark)).await?;
         }
         Step::Start(start) => {
             let mut patch = json!({"metadata": {"annotations": {STOPPED: null}}});

@@ -54,6 +54,8 @@ pub(super) enum Step {
     Deploy { service: String, manifest: Value },
     /// Deletes a live object. A workload stays until its pods are gone.
     Delete(Value),
+    /// Marks a pod that the next step ends, and whose requests no other pod takes.
+    SkipDrain(Box<Pod>),
     /// Restarts a pod's container in place.
     Restart(Box<Pod>),
     /// Looks for the ports that routes lack. At the last try, a port that is still unclear is a failure.
@@ -159,7 +161,13 @@ impl Planner<'_> {
         self.steps.extend(objects.into_iter().map(Step::Apply));
     }
 
+    fn skip_drain(&mut self, workload: &Value) {
+        let pods = self.facts.live.draining_pods(workload).into_iter();
+        self.steps.extend(pods.map(|pod| Step::SkipDrain(Box::new(pod.clone()))));
+    }
+
     fn delete(&mut self, object: &Value) {
+        self.skip_drain(object);
         add_line(&mut self.rollout.notes, &format!("{} deleted", display_name(object)));
         self.steps.push(Step::Delete(object.clone()));
     }

@@ -16,7 +16,9 @@ use crate::object::lifecycle::{STOPPED, stopped_value};
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::nodes;
-use crate::stacks::objects::{display_name, set_annotation, template_hash, template_mut};
+use crate::stacks::objects::{
+    display_name, recreates, set_annotation, template_hash, template_mut,
+};
 
 /// How long an update waits for a node that has stopped taking pods since the preparation.
 const NODE_PATIENCE: Duration = Duration::from_secs(120);
@@ -70,7 +72,7 @@ impl<'f> Planner<'f> {
                             progress.template = template_hash(workload);
                             self.clocks.wake_within(Duration::ZERO);
                         }
-                        None => self.steps.push(Step::Deploy { service: name.clone(), manifest }),
+                        None => self.deploy(name, manifest, &progress),
                     }
 
                     if progress.restarts {
@@ -86,6 +88,17 @@ impl<'f> Planner<'f> {
             }
             self.rollout.services.insert(name.clone(), progress);
         }
+    }
+
+    fn deploy(&mut self, name: &str, manifest: Value, progress: &ServiceProgress) {
+        let live = self.facts.live;
+        if let Some(workload) = live.get(&manifest)
+            && progress.is_changed
+            && recreates(&manifest)
+        {
+            self.skip_drain(workload);
+        }
+        self.steps.push(Step::Deploy { service: name.to_owned(), manifest });
     }
 
     /// Returns a service's live workload, if deploying the service would change nothing.

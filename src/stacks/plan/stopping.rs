@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::model::stack::operation::stop_hook_time;
+use crate::model::stack::pods;
 use crate::object::{Value, meta};
 use crate::stacks::live::Live;
 use crate::stacks::objects::{DEPENDS_ON, annotation, service_label};
@@ -26,6 +27,16 @@ pub(in crate::stacks) fn is_stopping(pod: &Pod, now: Timestamp) -> bool {
     end.is_some_and(|end| now < end.0 + stop_hook_time(pod) + NODE_PATIENCE)
 }
 
+/// Whether the containers of a deleted workload have exited. Its dependencies need not wait until the nodes
+/// have cleaned up after it.
+fn has_ended(workload: &Value, live: &Live) -> bool {
+    let has_exited = |pod: &Pod| {
+        pod.metadata.deletion_timestamp.is_some()
+            && (pods::terminated(pod).is_some() || pods::is_stopped(pod))
+    };
+    meta::is_deleting(workload) && live.pods_of(workload).iter().all(has_exited)
+}
+
 /// Returns the next step in stopping these live workloads.
 pub(in crate::stacks) fn next<'a>(
     workloads: &[&'a Value],
@@ -39,7 +50,8 @@ pub(in crate::stacks) fn next<'a>(
         meta::is_deleting(workload) && !pods.is_empty() && pods.iter().all(is_overdue)
     };
     let left = Vec::from_iter(workloads.iter().copied().filter(|workload| !is_stuck(workload)));
-    let needed = left.iter().flat_map(|workload| annotation(workload, DEPENDS_ON).split(','));
+    let working = left.iter().filter(|workload| !has_ended(workload, live));
+    let needed = working.flat_map(|workload| annotation(workload, DEPENDS_ON).split(','));
     let needed = BTreeSet::from_iter(needed);
 
     // Release 0.4.0 recorded no dependencies, but it created a service only after those that it depends on.

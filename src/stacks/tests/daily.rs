@@ -6,7 +6,9 @@ use super::{SETTLE_SECONDS, Simulation};
 use crate::model::stack::kind::{Outcome, Rollback, StackSpec, StackStatus};
 use crate::model::stack::operation::{Action, Operation, OperationOutcome};
 use crate::object::Value;
-use crate::stacks::objects::{DEPLOYMENT, SERVICE, service_label};
+use crate::object::lifecycle::NO_DRAIN;
+use crate::object::stack::CONTROLLER;
+use crate::stacks::objects::{DEPLOYMENT, POD, SERVICE, annotation, service_label};
 use crate::stdx::tasks::Tasks;
 
 const NO_EVENTS: [&str; 0] = [];
@@ -56,6 +58,21 @@ impl Simulation {
         std::mem::take(&mut self.world.events)
     }
 
+    /// Lets the latest request end, and returns the services whose pods were told to skip the drain, in order.
+    async fn undrained_services(&mut self) -> Vec<String> {
+        let mut found = Vec::new();
+        for _ in 0..SETTLE_SECONDS {
+            self.step(0.0).await;
+            for pod in self.world.all(POD) {
+                let service = service_label(&pod).to_owned();
+                if !annotation(&pod, NO_DRAIN).is_empty() && !found.contains(&service) {
+                    found.push(service);
+                }
+            }
+        }
+        found
+    }
+
     async fn operate(&mut self, action: Action, services: &[&str]) -> Vec<String> {
         let operation = Operation { action, services: names(services), ..Operation::default() };
         let events =
@@ -98,7 +115,7 @@ async fn an_unchanged_deployment_writes_only_its_status_but_undoes_an_edit() {
     stack.submit(again("first")).await;
     let record = stack.status().history[0].record.clone();
 
-    // One pass begins the deployment, and the next one ends it.
+    // One pass starts the preparation, and the next one ends the deployment.
     stack.world.server.take_log();
     stack.request("again".to_owned(), |stack| stack.spec = again("second"));
     stack.run_for(2, 0.0).await;
@@ -108,13 +125,34 @@ async fn an_unchanged_deployment_writes_only_its_status_but_undoes_an_edit() {
 
     // The author's only writes are dry runs: one for a Deployment, one for a policy and one for a Service.
     let log = stack.world.server.take_log();
-    assert_eq!(log.iter().filter(|request| request.user == "author").count(), 3, "{log:?}");
+    let count = |user: &str| log.iter().filter(|request| request.user == user).count();
+    assert_eq!([count("author"), count(CONTROLLER)], [3, 1], "{log:?}");
 
     let mut web = stack.world.all(DEPLOYMENT).remove(1);
     web["spec"]["template"]["spec"]["containers"][0]["args"][2] = json!("edited");
     stack.world.server.put(&DEPLOYMENT.gvr(), web);
     stack.run_for(SETTLE_SECONDS, 0.0).await;
     assert_eq!(stack.submit(again("third")).await, ["start web edited", "start web 1"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_pod_without_a_successor_beside_it_skips_the_drain() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    let with_volume = |version: &str| {
+        let mut spec = project([version; 3]);
+        let project = spec.project.as_mut().unwrap();
+        project["services"]["db"]["volumes"] = json!(["data:/data"]);
+        project["volumes"] = json!({"data": {}});
+        spec
+    };
+    stack.submit(with_volume("1")).await;
+
+    stack.request("update".to_owned(), |stack| stack.spec = with_volume("2"));
+    assert_eq!(stack.undrained_services().await, ["db"]);
+    stack.remove();
+    assert_eq!(stack.undrained_services().await, ["web", "worker", "db"]);
     tasks.shutdown().await;
 }
 
