@@ -32,7 +32,7 @@ use crate::stdx::ids;
 /// | GET [`ARCHIVE`] | `id`, `skip`, `layers` | the archive, only for nodes |
 /// | POST [`PULLED`] | a [`PulledImage`] as the body | an archive or 404, only for nodes |
 ///
-/// The optional body of POST [`UPLOADS`] is a list of [`LayerDigest`]. The optional parameter `layers` is a
+/// The body of POST [`UPLOADS`] is a list of [`LayerDigest`]. The optional parameter `layers` is a
 /// JSON list of indexes.
 pub(crate) const API_PATH: &str = "/clusterd/v1/images";
 pub(crate) const UPLOADS: &str = "/uploads";
@@ -64,7 +64,11 @@ pub(crate) struct InvalidId;
 
 impl ImageId {
     pub(crate) fn of_config(config: &[u8]) -> Self {
-        Self(format!("{ID_PREFIX}{}", ids::hex(&Sha256::digest(config))))
+        Self::of_hash(Sha256::new_with_prefix(config))
+    }
+
+    pub(crate) fn of_hash(hash: Sha256) -> Self {
+        Self(format!("{ID_PREFIX}{}", ids::hex(&hash.finalize())))
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, InvalidId> {

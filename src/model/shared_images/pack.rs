@@ -1,9 +1,10 @@
-//! Turns the output of `docker save` into the archive that the cluster stores. The functions block.
+//! Turns an image that Docker has exported into the archive that the cluster stores. The functions block.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use flate2::Compression;
@@ -15,7 +16,6 @@ use super::{
     CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, LayerDigest, append_file, layer_entry,
     layers_of,
 };
-use crate::object::Value;
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 pub(crate) const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
@@ -23,17 +23,30 @@ pub(crate) const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const MISSING_LAYER: &str = "Docker's containerd image store cannot export a layer that it first \
     got from a differently compressed image (push from another machine)";
 
-/// A place in the output of `docker save`.
-#[derive(Clone, Copy)]
+/// A part of a file.
+#[derive(Clone)]
 struct Extent {
+    file: Arc<File>,
     offset: u64,
     size: u64,
 }
 
+impl Extent {
+    fn whole(file: Arc<File>) -> io::Result<Self> {
+        Ok(Self { offset: 0, size: file.metadata()?.len(), file })
+    }
+
+    fn read(&self) -> io::Result<impl BufRead + '_> {
+        let mut file = &*self.file;
+        file.seek(SeekFrom::Start(self.offset))?;
+        Ok(BufReader::new(file.take(self.size)))
+    }
+}
+
 pub(crate) struct SavedImage {
-    file: File,
     config: Vec<u8>,
-    layers: Vec<Extent>,
+    /// A layer is `None` if Docker has left it out.
+    layers: Vec<Option<Extent>>,
     digests: Vec<LayerDigest>,
 }
 
@@ -42,37 +55,46 @@ impl SavedImage {
         Self::new(File::open(path)?)
     }
 
+    /// Reads the output of `docker save`.
     pub(crate) fn new(file: File) -> Result<Self> {
-        let files = index(&file)?;
+        let files = index(&Arc::new(file))?;
 
-        let manifest = read(&file, find(&files, DockerManifest::ENTRY)?)?;
-        let manifests: Vec<DockerManifest> = serde_json::from_reader(manifest)?;
+        let manifests: Vec<DockerManifest> =
+            serde_json::from_reader(find(&files, DockerManifest::ENTRY)?.read()?)?;
         let manifest = manifests.first().context("it has no image")?;
 
-        let extent = find(&files, &manifest.config)?;
-        ensure!(extent.size <= CONFIG_BYTES_MAX, "the image's configuration is too large");
-        let mut config = Vec::new();
-        read(&file, extent)?.read_to_end(&mut config)?;
-
         let layers = manifest.layers.iter().map(|name| find(&files, name).context(MISSING_LAYER));
-        let layers = layers.collect::<Result<_>>()?;
+        let layers = layers.map(|layer| layer.map(Some)).collect::<Result<_>>()?;
+        Self::with_layers(&find(&files, &manifest.config)?, layers)
+    }
+
+    /// Takes the files that Docker has pushed. Fails if a layer is missing that is not `known`.
+    pub(crate) fn from_blobs(
+        config: Arc<File>,
+        layers: Vec<Option<Arc<File>>>,
+        known: &BTreeSet<LayerDigest>,
+    ) -> Result<Self> {
+        let layers = layers.into_iter().map(|layer| layer.map(Extent::whole).transpose());
+        let image = Self::with_layers(&Extent::whole(config)?, layers.collect::<io::Result<_>>()?)?;
+
+        for (index, digest) in image.digests.iter().enumerate() {
+            let is_present = image.layers.get(index).is_some_and(Option::is_some);
+            ensure!(is_present || known.contains(digest), "Docker has left out the layer {digest}");
+        }
+        Ok(image)
+    }
+
+    fn with_layers(config_file: &Extent, layers: Vec<Option<Extent>>) -> Result<Self> {
+        ensure!(config_file.size <= CONFIG_BYTES_MAX, "the image's configuration is too large");
+        let mut config = Vec::new();
+        config_file.read()?.read_to_end(&mut config)?;
+
         let digests = layers_of(&config).context("the image's configuration is invalid")?;
-        Ok(Self { file, config, layers, digests })
+        Ok(Self { config, layers, digests })
     }
 
     pub(crate) fn id(&self) -> ImageId {
         ImageId::of_config(&self.config)
-    }
-
-    /// Returns the digests of the layers, the lowest first.
-    pub(crate) fn digests(&self) -> &[LayerDigest] {
-        &self.digests
-    }
-
-    /// Returns the platform, such as `linux/arm64`, if the configuration names one.
-    pub(crate) fn platform(&self) -> Option<String> {
-        let config: Value = serde_json::from_slice(&self.config).ok()?;
-        Some(format!("{}/{}", config["os"].as_str()?, config["architecture"].as_str()?))
     }
 
     /// Writes the archive with all layers.
@@ -90,15 +112,16 @@ impl SavedImage {
     ) -> io::Result<()> {
         let is_known = |index: usize| self.digests.get(index).is_some_and(|it| known.contains(it));
         let layers = self.layers.iter().enumerate().filter(|(index, _)| !is_known(*index));
+        let layers = layers.filter_map(|(index, layer)| Some((index, layer.as_ref()?)));
         bar.set_length(layers.clone().map(|(_, layer)| layer.size).sum());
 
         let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::fast()));
         append_file(&mut archive, CONFIG_ENTRY, self.config.len() as u64, self.config.as_slice())?;
 
-        for (index, &layer) in layers {
+        for (index, layer) in layers {
             // The size comes before the content.
-            let size = io::copy(&mut uncompressed(read(&self.file, layer)?)?, &mut io::sink())?;
-            let content = uncompressed(bar.wrap_read(read(&self.file, layer)?))?;
+            let size = io::copy(&mut uncompressed(layer.read()?)?, &mut io::sink())?;
+            let content = uncompressed(bar.wrap_read(layer.read()?))?;
             append_file(&mut archive, &layer_entry(index), size, content)?;
         }
         archive.into_inner()?.finish()?.flush()
@@ -118,32 +141,28 @@ fn uncompressed<'a>(mut layer: impl BufRead + 'a) -> io::Result<Box<dyn Read + '
     })
 }
 
-fn read(mut file: &File, extent: Extent) -> io::Result<impl BufRead + '_> {
-    file.seek(SeekFrom::Start(extent.offset))?;
-    Ok(BufReader::new(file.take(extent.size)))
-}
-
 fn find(files: &HashMap<String, Extent>, name: &str) -> Result<Extent> {
-    files.get(name).copied().with_context(|| format!("it lacks {name}"))
+    files.get(name).cloned().with_context(|| format!("it lacks {name}"))
 }
 
-fn index(file: &File) -> Result<HashMap<String, Extent>> {
+fn index(file: &Arc<File>) -> Result<HashMap<String, Extent>> {
     let mut files = HashMap::new();
     let mut links = HashMap::new();
 
-    for entry in tar::Archive::new(file).entries_with_seek()? {
+    for entry in tar::Archive::new(&**file).entries_with_seek()? {
         let entry = entry?;
         let name = entry.path()?.to_string_lossy().into_owned();
         if let Some(target) = entry.link_name()? {
             links.insert(name, target.to_string_lossy().into_owned());
         } else {
-            files.insert(name, Extent { offset: entry.raw_file_position(), size: entry.size() });
+            let offset = entry.raw_file_position();
+            files.insert(name, Extent { file: file.clone(), offset, size: entry.size() });
         }
     }
 
     // A repeated layer is a link from one top-level directory to another.
     for (name, target) in links {
-        if let Some(&extent) = files.get(target.trim_start_matches("../")) {
+        if let Some(extent) = files.get(target.trim_start_matches("../")).cloned() {
             files.insert(name, extent);
         }
     }
@@ -186,8 +205,6 @@ mod tests {
         saved.finish().unwrap();
 
         let image = SavedImage::open(file.path()).unwrap();
-        assert_eq!(image.platform().unwrap(), "linux/arm64");
-
         let mut packed = Vec::new();
         image.pack(&mut packed).unwrap();
         assert_eq!(texts(&packed), [config.as_str(), "one", "two", "three", "one"]);
@@ -197,6 +214,26 @@ mod tests {
         image.pack_without(&[digests[0].clone()].into(), &bar, &mut packed).unwrap();
         assert_eq!(texts(&packed), [config.as_str(), "two", "three"]);
         assert_eq!(Some(bar.position()), bar.length());
+    }
+
+    #[test]
+    fn an_export_may_lack_only_the_layers_that_the_cluster_has() {
+        let blob = |text: &str| {
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(text.as_bytes()).unwrap();
+            Arc::new(file)
+        };
+        let digests = ["base", "top"].map(|layer| ImageId::of_config(layer.as_bytes()));
+        let config = serde_json::json!({"rootfs": {"diff_ids": digests}}).to_string();
+        let export = |known: &BTreeSet<LayerDigest>| {
+            SavedImage::from_blobs(blob(&config), vec![None, Some(blob("top"))], known)
+        };
+        assert!(export(&BTreeSet::new()).is_err());
+
+        let known = [digests[0].clone()].into();
+        let mut packed = Vec::new();
+        export(&known).unwrap().pack_without(&known, &ProgressBar::hidden(), &mut packed).unwrap();
+        assert_eq!(texts(&packed), [config.as_str(), "top"]);
     }
 
     fn texts(packed: &[u8]) -> Vec<String> {

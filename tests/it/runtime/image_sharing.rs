@@ -304,6 +304,28 @@ fn a_small_change_is_sent_and_stored_alone(cluster: &SharingHosts) {
     }
 }
 
+fn a_change_of_a_large_image_exports_only_its_layer(cluster: &SharingHosts) {
+    let context = cluster.write_context(4);
+    cluster.write("app/large", "0123456789".repeat(1_000_000));
+    cluster.write("app/Dockerfile", format!("{DOCKERFILE}COPY large /\nCOPY line /\n"));
+
+    let mut sent = 0;
+    for line in ["first", "second"] {
+        cluster.write("app/line", line);
+        cluster.must(&format!("exec host1 docker build -q -t large {context}"));
+        sent = cluster.bytes_of_push("tenant", "large");
+    }
+    assert!(sent < DATA_BYTES / 4, "the push sent {sent} bytes");
+
+    let saves = "docker events --since 1 --until $(date +%s.%N) --filter event=save";
+    let saves = cluster.must(&format!("exec host1 sh {}", cluster.write("saves.sh", saves)));
+    assert!(!saves.contains(&cluster.id_in_docker("host1", "large")), "{saves}");
+    assert!(!cluster.must("exec host1 docker images").contains("clusterd-export"));
+
+    let running = cluster.run_pod("tenant", "host2", "large", "Never");
+    assert_eq!(cluster.config_digest("host2", &running), cluster.config_digest("host1", "large"));
+}
+
 fn a_push_warns_about_another_platform(cluster: &SharingHosts) {
     // Docker 20.10 gives its own architecture to whatever it builds or imports, so the image is loaded.
     let config = json!({"os": "linux", "architecture": "s390x",
@@ -444,6 +466,7 @@ fn images_reach_all_hosts_and_only_their_namespace() {
     let id = a_pushed_image_runs_on_every_host(&cluster);
     a_name_belongs_to_its_namespace(&cluster, &id);
     a_small_change_is_sent_and_stored_alone(&cluster);
+    a_change_of_a_large_image_exports_only_its_layer(&cluster);
     a_push_warns_about_another_platform(&cluster);
     a_stack_runs_its_build_everywhere(&cluster);
     a_deleted_namespace_loses_its_images(&cluster);

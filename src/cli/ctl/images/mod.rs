@@ -3,10 +3,9 @@
 //! A push leaves out the layers that the cluster says it has. If the cluster then cannot complete the image,
 //! the push sends all of it.
 
+mod local;
 mod platform;
-
-use std::process::Stdio;
-use std::sync::Arc;
+mod receiver;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -15,25 +14,24 @@ use http_body_util::Full;
 use indicatif::HumanBytes;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::io::AsyncReadExt;
-use tokio::process::Command;
 use tokio_util::io::SyncIoBridge;
 
+pub(super) use self::local::{LocalImage, docker};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
-use crate::cli::ctl::temp_dir::TempDir;
 use crate::client::http::with_query;
 use crate::model::shared_images::pack::SavedImage;
 use crate::model::shared_images::{
-    API_PATH, COMMIT, PART_BYTES, Pushed, SharedImage, UPLOADS, Upload,
+    API_PATH, COMMIT, ImageId, LayerDigest, PART_BYTES, Pushed, SharedImage, UPLOADS, Upload,
 };
 use crate::object::status::{self, Status};
 use crate::stdx::progress::byte_progress_bar;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// An image on its way to the cluster.
-struct Outgoing<'a> {
-    name: &'a str,
-    saved: Arc<SavedImage>,
+/// An image that the cluster has stored.
+struct Stored {
+    id: ImageId,
+    pushed: Pushed,
 }
 
 /// The pushed images of one namespace.
@@ -75,71 +73,85 @@ impl Images<'_> {
 
     /// Pushes an image under its name in Docker, and returns a line that says where it is.
     pub(super) async fn push(&self, name: &str) -> Result<String> {
-        let dir = TempDir::new("clusterd-image")?;
-        let image = Outgoing { name, saved: Arc::new(save(name, &dir).await?) };
+        self.push_image(name, &LocalImage::inspect(name).await?, None).await
+    }
 
-        let Pushed { nodes, replaced } = self.transfer(&image).await?;
+    /// Like [`Self::push`]. `known_id` is the image's ID in the cluster, if the caller knows it.
+    pub(super) async fn push_image(
+        &self,
+        name: &str,
+        image: &LocalImage,
+        known_id: Option<&ImageId>,
+    ) -> Result<String> {
+        // Without the right ID, the cluster still tells which layers it has.
+        let presumed_id = image.common_id().or(known_id).unwrap_or(&image.id);
+
+        let Stored { id, pushed } = Box::pin(self.transfer(name, image, presumed_id)).await?;
+        let Pushed { nodes, replaced } = pushed;
         ensure!(!nodes.is_empty(), "no node confirms that it has {name}: push it again");
         if replaced {
             notice!("Existing workloads keep their build of {name} until `ctl rollout restart`.");
         }
 
-        if let Some(built_for) = image.saved.platform()
-            && let Some(warning) = platform::warning(name, &built_for, &self.node_platforms().await)
+        if let Some(built_for) = &image.platform
+            && let Some(warning) = platform::warning(name, built_for, &self.node_platforms().await)
         {
             notice!("Warning: {warning}");
         }
-
-        let id = image.saved.id();
         Ok(format!("pushed {name} ({}), with copies on {}", id.short(), nodes.join(", ")))
     }
 
     /// Sends the parts of an image that the cluster lacks, and asks the cluster to commit the image.
-    async fn transfer(&self, image: &Outgoing<'_>) -> Result<Pushed> {
-        let layers = image.saved.digests();
-        let upload = self.begin(image, serde_json::to_vec(layers)?.into()).await?;
-        let sent = self.upload(image, upload.as_ref()).await?;
-        let pushed = self.commit(image, upload.as_ref()).await;
+    async fn transfer(&self, name: &str, image: &LocalImage, id: &ImageId) -> Result<Stored> {
+        let Some(upload) = self.begin(name, id, &image.layers).await? else {
+            return Ok(self.commit(name, id, &Upload::default()).await?);
+        };
 
-        let known = upload.map(|upload| upload.known_layers).unwrap_or_default();
-        if known.is_empty() {
-            return Ok(pushed?);
-        }
+        let known = &upload.known_layers;
+        let saved = image.export(known).await?;
+        let id = &saved.id();
+        let sent = HumanBytes(self.upload(name, saved, &upload).await?);
 
-        match pushed {
-            Ok(pushed) => {
-                let omitted = layers.iter().filter(|layer| known.contains(*layer)).count();
-                let all = layers.len();
-                let sent = HumanBytes(sent);
+        match self.commit(name, id, &upload).await {
+            result if known.is_empty() => Ok(result?),
+            Ok(stored) => {
+                let omitted = image.layers.iter().filter(|layer| known.contains(*layer)).count();
+                let all = image.layers.len();
                 notice!("Sent {sent}, because the cluster already has {omitted} of {all} layers.");
-                Ok(pushed)
+                Ok(stored)
             }
             // The image that had the layers may have been removed meanwhile, or its copy may be damaged.
             Err(status) => {
-                notice!("Sending all layers of {}, because the push failed: {status}", image.name);
-                let upload = self.begin(image, Bytes::new()).await?;
-                self.upload(image, upload.as_ref()).await?;
-                Ok(self.commit(image, upload.as_ref()).await?)
+                notice!("Sending all layers of {name}, because the push failed: {status}");
+                let upload = self.begin(name, id, &[]).await?;
+                if let Some(upload) = &upload {
+                    self.upload(name, image.save().await?, upload).await?;
+                }
+                Ok(self.commit(name, id, &upload.unwrap_or_default()).await?)
             }
         }
     }
 
     /// Asks the cluster where to send an image, and which of the `layers` to leave out. Returns `None` if the
     /// cluster already has the image.
-    async fn begin(&self, image: &Outgoing<'_>, layers: Bytes) -> status::Result<Option<Upload>> {
-        let id = image.saved.id();
-        self.call(Method::POST, UPLOADS, &[("name", image.name), ("id", id.as_str())], layers).await
+    async fn begin(
+        &self,
+        name: &str,
+        id: &ImageId,
+        layers: &[LayerDigest],
+    ) -> status::Result<Option<Upload>> {
+        let layers = serde_json::to_vec(layers).map_err(Status::internal)?;
+        self.call(Method::POST, UPLOADS, &[("name", name), ("id", id.as_str())], layers.into())
+            .await
     }
 
-    /// Sends the archive if there is an `upload`, and returns the number of bytes sent.
-    async fn upload(&self, image: &Outgoing<'_>, upload: Option<&Upload>) -> Result<u64> {
-        let Some(upload) = upload else { return Ok(0) };
+    /// Sends the archive, and returns the number of bytes sent.
+    async fn upload(&self, name: &str, saved: SavedImage, upload: &Upload) -> Result<u64> {
         let (writer, mut reader) = tokio::io::duplex(PART_BYTES);
         let output = SyncIoBridge::new(writer);
 
-        let saved = image.saved.clone();
         let known = upload.known_layers.clone();
-        let bar = byte_progress_bar(&format!("Pushing {}", image.name), Some(0));
+        let bar = byte_progress_bar(&format!("Pushing {name}"), Some(0));
         let counter = bar.clone();
         let packing = spawn_blocking(move || saved.pack_without(&known, &counter, output));
 
@@ -160,36 +172,13 @@ impl Images<'_> {
         }
     }
 
-    async fn commit(
-        &self,
-        image: &Outgoing<'_>,
-        upload: Option<&Upload>,
-    ) -> status::Result<Pushed> {
-        let id = image.saved.id();
-        let node = upload.map_or("", |upload| upload.node.as_str());
-        let key = upload.map_or("", |upload| upload.key.as_str());
+    /// Gives the image its name in the cluster. `upload` is empty if the cluster has the image's data.
+    async fn commit(&self, name: &str, id: &ImageId, upload: &Upload) -> status::Result<Stored> {
+        let Upload { node, key, .. } = upload;
+        let parameters = [("name", name), ("id", id.as_str()), ("node", node), ("key", key)];
 
-        let parameters = [("name", image.name), ("id", id.as_str()), ("node", node), ("key", key)];
-        self.call::<status::Result<Pushed>>(Method::POST, COMMIT, &parameters, Bytes::new()).await?
+        let pushed: status::Result<Pushed> =
+            self.call(Method::POST, COMMIT, &parameters, Bytes::new()).await?;
+        Ok(Stored { id: id.clone(), pushed: pushed? })
     }
-}
-
-async fn save(name: &str, dir: &TempDir) -> Result<SavedImage> {
-    // Given a name without a tag, Docker would save all tags of the repository.
-    let id = docker(&["image", "inspect", "--format={{.Id}}", "--", name]).await?;
-
-    let path = dir.path().join("image.tar");
-    docker(&["save", &format!("--output={}", path.display()), "--", &id]).await?;
-
-    let saved = spawn_blocking(move || SavedImage::open(&path)).await?;
-    saved.context("cannot read the output of docker save")
-}
-
-/// Runs `docker`, and returns what it prints.
-pub(super) async fn docker(arguments: &[&str]) -> Result<String> {
-    let output = Command::new("docker").args(arguments).stdin(Stdio::null()).output().await;
-    let output = output.context("cannot run docker, which must have the image")?;
-
-    ensure!(output.status.success(), "docker: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
