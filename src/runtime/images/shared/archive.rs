@@ -9,6 +9,7 @@ use flate2::bufread::GzDecoder;
 use sha2::{Digest, Sha256};
 
 use super::node::BUFFER_BYTES;
+use super::oci::OciManifest;
 use crate::model::shared_images::pack::ZSTD_MAGIC;
 use crate::model::shared_images::{
     CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, LayerDigest, append_file, layer_entry,
@@ -95,10 +96,17 @@ pub(super) struct Config {
 }
 
 /// How Docker is to load an image.
-struct Loading<'a> {
-    name: &'a str,
+pub(super) struct Loading {
+    pub name: String,
     /// The number of lowest layers that Docker has, and that the archive leaves out.
-    present_layers: usize,
+    pub present_layers: usize,
+    pub oci_manifest: Option<OciManifest>,
+}
+
+impl Loading {
+    pub(super) fn whole(name: String) -> Self {
+        Self { name, present_layers: 0, oci_manifest: None }
+    }
 }
 
 /// What a verified archive holds.
@@ -134,29 +142,35 @@ pub(super) fn identify(archive: impl Read) -> Result<Content, ArchiveError> {
     convert(archive, None, None, io::sink())
 }
 
-/// Verifies the file of one layer of a layered image.
-pub(super) fn verify_layer(file: impl Read, digest: &LayerDigest) -> Result<(), ArchiveError> {
+/// Verifies the file of one layer of a layered image, and returns the layer's uncompressed size.
+pub(super) fn verify_layer(file: impl Read, digest: &LayerDigest) -> Result<u64, ArchiveError> {
     let mut opened = Opened::new(file)?;
     let entry = next_entry(&mut opened.entries()?, digest.hex())?;
+    let size = entry.size();
     copy_layer(entry, digest, digest.hex(), &mut tar::Builder::new(io::sink()))?;
 
     // Damage after the content would spoil the next layer of a joined archive.
     io::copy(&mut opened.tar.into_inner(), &mut io::sink())?;
-    Ok(())
+    Ok(size)
 }
 
-/// Writes the input of `docker load`. The archive must leave out the lowest `present_layers`, which Docker
-/// has.
+/// Returns the uncompressed size of the layer in a file of a layered image. It verifies nothing.
+pub(super) fn layer_size(file: impl Read, digest: &LayerDigest) -> Result<u64, ArchiveError> {
+    let mut opened = Opened::new(file)?;
+    let size = next_entry(&mut opened.entries()?, digest.hex())?.size();
+    Ok(size)
+}
+
+/// Writes the input of `docker load`.
 ///
-/// The manifest is written last, so Docker loads nothing unless all layers are right.
+/// The manifests are written last, so Docker loads nothing unless all layers are right.
 pub(super) fn write_for_docker(
     archive: impl Read,
     id: &ImageId,
-    name: &str,
-    present_layers: usize,
+    loading: Loading,
     output: impl Write,
 ) -> Result<(), ArchiveError> {
-    convert(archive, Some(id), Some(Loading { name, present_layers }), output).map(drop)
+    convert(archive, Some(id), Some(loading), output).map(drop)
 }
 
 /// Returns the configuration at the start of an archive, if it is that of `id`.
@@ -198,7 +212,7 @@ pub(super) fn for_each_layer(
 fn convert(
     archive: impl Read,
     expected: Option<&ImageId>,
-    loading: Option<Loading<'_>>,
+    loading: Option<Loading>,
     output: impl Write,
 ) -> Result<Content, ArchiveError> {
     let mut opened = Opened::new(archive)?;
@@ -217,10 +231,14 @@ fn convert(
         copy_layer(entry, digest, &layer_entry(index), &mut output)?;
     }
 
-    if let Some(Loading { name, .. }) = loading {
+    if let Some(Loading { name, oci_manifest, .. }) = loading {
+        if let Some(manifest) = oci_manifest {
+            manifest.append_to(&mut output, &name)?;
+        }
+
         let manifest = serde_json::to_vec(&[DockerManifest {
             config: CONFIG_ENTRY.to_owned(),
-            repo_tags: Some(vec![name.to_owned()]),
+            repo_tags: Some(vec![name]),
             layers: (0..layers.len()).map(layer_entry).collect(),
         }])?;
         append_file(
@@ -310,7 +328,8 @@ pub(super) mod tests {
         let archive = pack(&[(CONFIG_ENTRY, &config), ("layer-0.tar", "files"), manifest]);
 
         let mut output = Vec::new();
-        write_for_docker(archive.as_slice(), &id, &local_name(&id), 0, &mut output).unwrap();
+        let loading = Loading::whole(local_name(&id));
+        write_for_docker(archive.as_slice(), &id, loading, &mut output).unwrap();
 
         let output = String::from_utf8_lossy(&output);
         assert!(output.contains(&local_name(&id)) && !output.contains("nginx"));
@@ -331,7 +350,9 @@ pub(super) mod tests {
             (b"not an archive".to_vec(), "cannot read"),
         ] {
             let mut output = Vec::new();
-            let error = write_for_docker(archive.as_slice(), &id, "a", 0, &mut output).unwrap_err();
+            let loading = Loading::whole("a".to_owned());
+            let error =
+                write_for_docker(archive.as_slice(), &id, loading, &mut output).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
             assert!(!String::from_utf8_lossy(&output).contains(DockerManifest::ENTRY));
         }

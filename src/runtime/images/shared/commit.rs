@@ -2,7 +2,8 @@
 //!
 //! - A push may leave out only layers of its *bases*, which are the images that its namespace can already
 //!   use. Naming any other layer fails in the same way whether or not the node has that layer.
-//! - The whole image is verified, reused layers included, before any file gets its final name.
+//! - Every layer is verified before any file gets its final name. A reused layer is not read again if this
+//!   process has [verified](super::verified) its file lately.
 //! - The configuration gets its name last, so a crash leaves only files that the sweep removes.
 //!
 //! The functions block.
@@ -15,8 +16,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::archive::{self, ArchiveError, Config, Format};
-use super::layers::{Joined, write_entry};
+use super::archive::{self, ArchiveError, Config, Format, IMAGE_BYTES_MAX};
+use super::layers::write_entry;
 use super::scratch::Scratch;
 use super::store::{Store, if_exists};
 use crate::model::shared_images::{CONFIG_ENTRY, ImageId, LAYERS_MAX, LayerDigest, layer_entry};
@@ -216,8 +217,17 @@ impl<'a> Draft<'a> {
         std::iter::once(self.config_file.0.clone()).chain(layers).collect()
     }
 
+    fn verify_layers(&self) -> Result<(), ArchiveError> {
+        let mut bytes_left = IMAGE_BYTES_MAX;
+        for digest in &self.config.layers {
+            let size = self.store.verified.verify(&self.layer_path(digest), digest)?;
+            bytes_left = bytes_left.checked_sub(size).ok_or(ArchiveError::LargeImage)?;
+        }
+        Ok(())
+    }
+
     fn store_layered(self) -> Result<u64> {
-        if let Err(error) = archive::verify(Joined::new(self.files()), &self.config.id) {
+        if let Err(error) = self.verify_layers() {
             // If a reused layer is at fault, the next attempt must send it.
             let mut reused = self.config.layers.clone();
             reused.retain(|digest| !self.new_layers.contains_key(digest));

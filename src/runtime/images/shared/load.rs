@@ -6,8 +6,10 @@ use anyhow::{Result, ensure};
 use futures::StreamExt;
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 
-use super::archive::{self, local_name};
+use super::archive::{self, Loading, local_name};
+use super::layers::Relative;
 use super::node::{BUFFER_BYTES, SharedImages};
+use super::oci::OciManifest;
 use super::store::has_room;
 use crate::model::shared_images::ImageId;
 use crate::runtime::Host;
@@ -72,37 +74,50 @@ impl SharedImages {
     }
 
     async fn send_to_docker(&self, host: &Host, id: &ImageId) -> Result<()> {
-        let present_layers = self.layers_in_docker(host, id).await?;
-        if present_layers > 0 {
-            match self.send_upper_layers(host, id, present_layers).await {
-                Ok(()) => return Ok(()),
-                // Garbage collection may have removed the other image meanwhile.
-                Err(error) => tracing::debug!(%id, %error, "loading all layers of an image"),
+        if let Some(relative) = self.relative_in_docker(host, id).await? {
+            // Garbage collection may remove the relative meanwhile. The containerd store may then report no
+            // error, although the image lacks layers.
+            match self.send_upper_layers(host, id, relative.common_layers).await {
+                Ok(()) if host.engine.image(relative.id.as_str()).await?.is_some() => return Ok(()),
+                result => tracing::debug!(%id, ?result, "loading all layers of an image"),
             }
         }
         self.send_upper_layers(host, id, 0).await
     }
 
     async fn send_upper_layers(&self, host: &Host, id: &ImageId, omitted: usize) -> Result<()> {
+        let oci_manifest = self.oci_manifest(id).await?;
+        let loading = Loading { name: local_name(id), present_layers: omitted, oci_manifest };
+
         let stored = id.clone();
         let archive = self.with_store(move |store| Ok(store.open(&stored, omitted)?)).await?;
-        load_archive(host, archive, id.clone(), local_name(id), omitted).await
+        load_archive(host, archive, id.clone(), loading).await
     }
 
-    /// Returns how many of an image's lowest layers Docker has from another pushed image.
-    ///
-    /// Docker's storage drivers do not read such layers when they load an image. The containerd store needs
-    /// them all, and for it the result is 0 because it does not know an image by this ID.
-    async fn layers_in_docker(&self, host: &Host, id: &ImageId) -> Result<usize> {
+    async fn oci_manifest(&self, id: &ImageId) -> Result<Option<OciManifest>> {
+        let id = id.clone();
+        self.with_store(move |store| Ok(store.oci_manifest(&id)?)).await
+    }
+
+    /// Returns the pushed image in Docker that has most of an image's lowest layers, with its ID there.
+    /// Docker does not need those layers again to load the image.
+    async fn relative_in_docker(&self, host: &Host, id: &ImageId) -> Result<Option<Relative>> {
         let id = id.clone();
         let relatives = self.with_store(move |store| Ok(store.relatives(&id)?)).await?;
 
         for relative in relatives.into_iter().take(RELATIVES_MAX) {
             if host.engine.image(relative.id.as_str()).await?.is_some() {
-                return Ok(relative.common_layers);
+                return Ok(Some(relative));
+            }
+
+            // A damaged relative is of no use, but is no reason to fail.
+            if let Ok(Some(manifest)) = self.oci_manifest(&relative.id).await
+                && host.engine.image(manifest.id().as_str()).await?.is_some()
+            {
+                return Ok(Some(Relative { id: manifest.id(), ..relative }));
             }
         }
-        Ok(0)
+        Ok(None)
     }
 
     async fn remove_if_damaged(&self, id: &ImageId) -> Result<bool> {
@@ -111,30 +126,29 @@ impl SharedImages {
     }
 }
 
-/// Loads an archive that leaves out the lowest `present_layers`, which Docker must have.
+/// Verifies an archive while it loads it into Docker.
 pub(super) async fn load_archive(
     host: &Host,
     archive: impl Read + Send + 'static,
     id: ImageId,
-    name: String,
-    present_layers: usize,
+    loading: Loading,
 ) -> Result<()> {
     let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
     let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
 
     let writing = run_on_blocking_thread(move || {
-        Ok(archive::write_for_docker(archive, &id, &name, present_layers, output)?)
+        Ok(archive::write_for_docker(archive, &id, loading, output)?)
     });
     let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
-    let mut loading = host.engine.load(input);
+    let mut loaded = host.engine.load(input);
 
     // Docker's error says more than the broken pipe that it causes.
     tokio::select! {
-        loaded = &mut loading => loaded?,
+        result = &mut loaded => result?,
         written = writing => {
-            let loaded = loading.await?;
+            let names = loaded.await?;
             written?;
-            loaded
+            names
         }
     };
     Ok(())

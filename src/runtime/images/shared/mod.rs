@@ -7,8 +7,8 @@
 //! |---|---|
 //! | `earlier`, `cleanup` | the builds that revisions keep, and the removal of what nobody needs |
 //! | `master`, `peers` | the masters' API, and their calls to nodes |
-//! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
-//! | `archive`, `store` | verification, and the files on a node |
+//! | `node`, `source`, `load`, `oci` | a node's service, and how it fetches and loads images |
+//! | `archive`, `verified`, `store` | verification, and the files on a node |
 //! | `commit`, `layers` | how a received archive is completed, and the format that has each layer once |
 //! | `built` | the images that this node builds from Git repositories |
 //! | `placement`, `upkeep` | which nodes keep a copy, and the task that sees to it |
@@ -24,6 +24,7 @@ mod layers;
 mod load;
 mod master;
 mod node;
+mod oci;
 mod peers;
 mod placement;
 pub(super) mod pulled;
@@ -33,8 +34,10 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+mod verified;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
@@ -52,6 +55,9 @@ pub(crate) use cleanup::start_cleanup;
 pub(crate) use master::ImageService;
 pub(crate) use node::ImageSharing;
 pub(super) use node::SharedImages;
+
+/// The time within which a node's copy of the catalog shows a push.
+const CATALOG_LAG: Duration = Duration::from_secs(2);
 
 /// A pod's image, which has been pushed.
 pub(super) struct PushedImage<'a> {
@@ -91,6 +97,24 @@ pub(super) fn with_id<'a>(
     let mut usable = catalog.usable_in(namespace);
     let found = usable.find(|image| image.id.as_str() == id && image.pushed_name() == name)?;
     Some(PushedImage { images, id: found.id.clone() })
+}
+
+/// Whether [`with_id`] finds the image, now or in a moment. A master may ask right after the push.
+pub(super) async fn learns_of(host: &Host, namespace: &str, name: &str, id: &str) -> bool {
+    let Some(images) = host.images.shared.get() else { return false };
+    images.wait_for_catalog().await;
+
+    let mut changes = images.catalog.0.changes();
+    let is_known = || with_id(host, namespace, name, id).is_some();
+    let waiting = async { while !is_known() && changes.changed().await.is_ok() {} };
+    tokio::time::timeout(CATALOG_LAG, waiting).await.ok();
+    is_known()
+}
+
+/// Whether a user has removed the pushed image of this name.
+pub(super) fn was_removed(host: &Host, namespace: &str, name: &str) -> bool {
+    let catalog = host.images.shared.get().and_then(|images| images.catalog.get().ok()?);
+    catalog.is_some_and(|catalog| catalog.removal_of(namespace, &canonical_name(name)).is_some())
 }
 
 /// Returns the pushed image that `name` stands for in the pod's namespace and revision.

@@ -198,9 +198,17 @@ impl Peers {
     pub(super) async fn replicate(&self, id: &ImageId) -> Vec<String> {
         let chosen: Vec<Probed> = self.responding(id).take(COPIES).collect().await;
 
+        let path = format!("/keep/{id}");
+
+        let mut calls = Vec::new();
+        for Probed { node, .. } in &chosen {
+            calls.push(self.call::<bool>(node, &path, Bytes::new()));
+        }
+        let results = future::join_all(calls).await;
+
         let mut nodes = Vec::new();
-        for Probed { node, .. } in chosen {
-            match self.call::<bool>(&node, &format!("/keep/{id}"), Bytes::new()).await {
+        for (Probed { node, .. }, result) in chosen.into_iter().zip(results) {
+            match result {
                 Ok(_) => nodes.push(node),
                 Err(error) => tracing::warn!(%id, %error, "failed to copy a pushed image"),
             }

@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 
 use super::archive::{self, IMAGE_BYTES_MAX};
 use super::layers::{IMAGE_PREFIX, Joined, LAYER_PREFIX};
+use super::verified::VerifiedLayers;
 use crate::model::shared_images::ImageId;
 use crate::stdx::ids;
 
@@ -46,11 +47,12 @@ pub(super) struct Store {
     pub(super) dir: PathBuf,
     /// Commits share it, and a sweep needs it alone, so that no layer goes while a new image comes to use it.
     pub(super) commits: Arc<RwLock<()>>,
+    pub(super) verified: Arc<VerifiedLayers>,
 }
 
 impl Store {
     pub(super) fn new(node_dir: &Path) -> Self {
-        Self { dir: node_dir.join(DIRECTORY), commits: Arc::default() }
+        Self { dir: node_dir.join(DIRECTORY), commits: Arc::default(), verified: Arc::default() }
     }
 
     /// Returns the path of an image's whole archive.

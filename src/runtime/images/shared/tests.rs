@@ -1,6 +1,6 @@
 //! Tests of pushes and copies that leave layers out, on the stores of one or two nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use anyhow::Result;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::archive::{self, tests::pack};
+use super::archive::{self, Loading, tests::pack};
 use super::commit::Terms;
 use super::layers::{Joined, LAYER_PREFIX};
 use super::store::Store;
@@ -202,10 +202,22 @@ fn docker_is_spared_the_layers_of_a_relative() {
     assert_eq!((&relatives[0].id, relatives[0].common_layers), (&FIRST.id(), 1));
 
     let mut output = Vec::new();
-    archive::write_for_docker(node.store.open(&id, 1).unwrap(), &id, "a", 1, &mut output).unwrap();
+    let oci_manifest = node.store.oci_manifest(&id).unwrap();
+    let loading = Loading { name: "a".to_owned(), present_layers: 1, oci_manifest };
+    archive::write_for_docker(node.store.open(&id, 1).unwrap(), &id, loading, &mut output).unwrap();
     let mut loaded = tar::Archive::new(output.as_slice());
-    let entries = loaded.entries().unwrap();
-    let names: Vec<_> =
-        entries.map(|it| it.unwrap().path().unwrap().display().to_string()).collect();
-    assert_eq!(names, [CONFIG_ENTRY, "layer-1.tar", "layer-2.tar", "manifest.json"]);
+    let mut files = BTreeMap::new();
+    for entry in loaded.entries().unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.path().unwrap().display().to_string();
+        files.insert(name, std::io::read_to_string(entry).unwrap());
+    }
+    let layers = Vec::from_iter(files.keys().filter(|name| name.starts_with("layer-")));
+    assert_eq!(layers, ["layer-1.tar", "layer-2.tar"]);
+
+    // The containerd store finds the omitted layer by its digest and size.
+    let manifest = &files["oci-manifest.json"];
+    assert!(files["index.json"].contains(digest(manifest).as_str()));
+    let base = &serde_json::from_str::<serde_json::Value>(manifest).unwrap()["layers"][0];
+    assert_eq!((&base["digest"], &base["size"]), (&json!(digest("base")), &json!(4)));
 }

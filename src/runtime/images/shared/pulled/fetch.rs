@@ -59,7 +59,7 @@ pub(in crate::runtime::images) async fn stage(
 
     let name = staging_name(&content.id);
     file.rewind()?;
-    load_archive(host, file, content.id, name.clone(), 0).await?;
+    load_archive(host, file, content.id, archive::Loading::whole(name.clone())).await?;
 
     tracing::info!(image = %wanted.reference(), "loaded another node's copy of an image");
     Ok(Some(name))
