@@ -32,6 +32,7 @@
 //! | [`tasks`] | remembers the tasks that have finished |
 //! | [`collect`], [`keep`], [`remove`] | removes what no revision needs, and keeps the rest |
 //! | [`drafts`] | the HTTP service through which the dashboard previews and submits, on every master |
+//! | [`pending_builds`] | waits for the builds that a client pushes during the deployment |
 //! | [`wanted`] | which nodes to ask about a service's image |
 //! | [`scope`], [`live`], [`nodes`], [`objects`] | access to the API, to a stack's objects and to the nodes |
 
@@ -56,6 +57,7 @@ mod nodes;
 mod objects;
 mod operation;
 mod pass;
+mod pending_builds;
 mod pins;
 mod plan;
 mod preparations;

@@ -18,8 +18,8 @@ use super::preparations::{Preparations, Progress, Started};
 use super::prepare::{Finished, Prepared, source};
 use super::scope::Scope;
 use super::{
-    collect, conditions, execute, git, history, isolation, left_images, operation, pins, remove,
-    schedules, staging, stop_marks, takeover, tasks, undo,
+    collect, conditions, execute, git, history, isolation, left_images, operation, pending_builds,
+    pins, remove, schedules, staging, stop_marks, takeover, tasks, undo,
 };
 use crate::client::WriteOptions;
 use crate::compose::record::Record;
@@ -409,6 +409,7 @@ impl Pass<'_> {
             // After a restore nothing runs, so the services start as they do at a first deployment.
             is_rollback: self.stack.spec.rollback.is_some() && !self.stack.spec.restores_data(),
             is_restore: self.stack.spec.restores_data(),
+            unstored_builds: &pending_builds::unstored(scope, &record).await?,
             now: clock.now(),
         };
         self.memory.clocks.begin(clock.monotonic());

@@ -1,6 +1,7 @@
 //! The exact images of a pod, which it runs whatever its tags have come to mean since.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PINNED_IMAGES: &str = "clusterd.io/pinned-images";
 /// Starts the tag of an image that `stack deploy` has built. The rest of the tag depends on the content.
 pub(crate) const BUILD_TAG: &str = ":build-";
+/// How long a deployment and its pods wait for a build that the client is still pushing.
+pub(crate) const PUSH_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The pins of a pod, by the image's name in the pod. A container that is given another name has no pin.
 pub(crate) type Pins = BTreeMap<String, Pin>;

@@ -105,6 +105,9 @@ pub(crate) struct StackSpec {
     /// Whether only the Docker of `local_node` has the builds.
     #[serde(skip_serializing_if = "is_default")]
     pub builds_are_local: bool,
+    /// The IDs of the builds that the client pushes during the deployment, by their names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pending_builds: BTreeMap<String, String>,
     /// The node that has the project's directory.
     #[serde(skip_serializing_if = "is_default")]
     pub local_node: Option<String>,

@@ -39,6 +39,13 @@ pub(in crate::runtime) async fn answer(host: &Host, question: &ImageQuestion) ->
     request.is_ahead = true;
     request.token_pod = running.as_deref().unwrap_or(&model.pod);
 
+    if let ImageAction::Get { pin: Some(pin), .. } = &question.action
+        && !pin.pushed.is_empty()
+        && !shared::learns_of(host, &question.namespace, &name, &pin.pushed).await
+    {
+        return Ok(Answer::No("the cluster no longer has that push".to_owned()));
+    }
+
     let pushed = shared::resolve(host, &model.pod, &name).await?;
     let pushed = pushed.map(|pushed| Pin { pushed: pushed.id.to_string(), ..Pin::default() });
     let name = embedded::sample_name_in_docker(&name).unwrap_or(&name);
@@ -46,12 +53,6 @@ pub(in crate::runtime) async fn answer(host: &Host, question: &ImageQuestion) ->
     let ensured = match (&question.action, pushed) {
         (ImageAction::Ask(about), _) => {
             return Box::pin(newest::answer(&request, name, about)).await;
-        }
-        (ImageAction::Get { pin: Some(pin), .. }, _)
-            if !pin.pushed.is_empty()
-                && shared::with_id(host, &question.namespace, name, &pin.pushed).is_none() =>
-        {
-            return Ok(Answer::No("the cluster no longer has that push".to_owned()));
         }
         (ImageAction::Get { policy, .. }, _) => match request.ensure(Some(policy)).await {
             Ok(_) => return Ok(Answer::Yes),

@@ -9,6 +9,7 @@
 //! | `registry_tls`, `providers` | the certificates of registries; credential providers |
 //! | `shared` | images that are pushed to the cluster, or come from other nodes |
 //! | `pinned`, `ahead` | the exact image that a pod names, and finding it before the pod exists |
+//! | `builds` | a stack's build on the node that has made it |
 //! | `newest` | whether a tag has a new image |
 //! | `records` | which images this node pulled, and which pods may use them |
 //! | `gc` | removal of unused pulled images |
@@ -21,6 +22,7 @@
 pub(super) mod account_cache;
 pub(in crate::runtime) mod accounts;
 pub(super) mod ahead;
+mod builds;
 mod credentials;
 pub(crate) mod declared_volumes;
 pub mod embedded;
@@ -166,8 +168,13 @@ impl<'a> ImageRequest<'a> {
             Some(pin) if pin.pushed.is_empty() => {
                 return Box::pin(self.ensure_pinned(&name, &pin, policy)).await;
             }
-            Some(pin) => shared::with_id(self.host, self.model.pod.namespace(), &name, &pin.pushed)
-                .or(pushed),
+            Some(pin) => {
+                if let Some(image) = Box::pin(self.find_own_build(&name, pushed.is_some())).await? {
+                    return Ok(image);
+                }
+                shared::with_id(self.host, self.model.pod.namespace(), &name, &pin.pushed)
+                    .or(pushed)
+            }
             None => pushed,
         };
 

@@ -32,10 +32,12 @@ use super::live::{Live, service_of};
 use super::objects::{
     NETWORK, PVC, ROUTES, WORKLOADS, display_name, is_among, kind, service_label,
 };
+use super::pending_builds;
 use crate::compose::names::label_value;
 use crate::compose::record::{Record, Untouched};
 use crate::compose::submission::start_timeout;
 use crate::model::stack::claims;
+use crate::model::stack::images::PUSH_TIME_MAX;
 use crate::model::stack::kind::{Outcome, Phase, Rollout, StackStatus, Stage};
 use crate::object::stack::VOLUMES_FROM;
 use crate::object::{Value, meta, time};
@@ -70,6 +72,8 @@ pub(super) struct Facts<'a> {
     pub is_rollback: bool,
     /// Whether the data has been replaced, so that no service runs.
     pub is_restore: bool,
+    /// The names of the builds that the client has yet to push.
+    pub unstored_builds: &'a [String],
     pub now: Timestamp,
 }
 
@@ -318,10 +322,22 @@ impl Planner<'_> {
             let is_last_try = self.clocks.has_lasted("ports".to_owned(), self.start_timeout());
             self.clocks.wake_within(POLL_INTERVAL);
             self.steps.push(Step::FindPorts { is_last_try });
+        } else if let Some(build) = self.facts.unstored_builds.first() {
+            return self.await_build(build);
         } else if self.rollout.waiting_hosts.is_empty() {
             self.rollout.stage = Stage::Retiring;
         }
         None
+    }
+
+    /// Returns the cause of a failure, once the client has had enough time to push a build.
+    fn await_build(&mut self, name: &str) -> Option<String> {
+        if self.rollout.outcome == Outcome::Deploying {
+            self.rollout.message = pending_builds::waiting_for(name);
+            self.clocks.wake_within(POLL_INTERVAL);
+        }
+        let is_overdue = self.clocks.has_lasted("builds".to_owned(), PUSH_TIME_MAX);
+        is_overdue.then(|| pending_builds::never_stored(name))
     }
 
     /// Deletes what the earlier version alone needs. Every new service has settled by now. No PVC is deleted,

@@ -96,7 +96,8 @@ impl Preparation<'_> {
         }
     }
 
-    /// A node may not yet know of a build that has just been pushed, so the master's list decides.
+    /// A node may not yet know of a build that has just been pushed, so the master's list decides. A build
+    /// that is still being pushed gets the pin that it will have.
     async fn pushed_builds(
         &self,
         mut names: impl Iterator<Item = &str> + Send,
@@ -110,9 +111,13 @@ impl Preparation<'_> {
         let builds = pushed.filter(|image| {
             image.namespace == scope.namespace && repository_of_build(&image.name).is_some()
         });
-        let entries = builds.map(|image| {
-            let pin = Pin { pushed: image.id.to_string(), ..Pin::default() };
-            (familiar_name(&image.name).to_owned(), ImageRecord { pin, ..ImageRecord::default() })
+        let stored = builds.map(|image| (image.name, image.id.to_string()));
+
+        // A node ignores the ID in a pin unless the pod's namespace has that image, so any ID is harmless.
+        let pending = self.stack.spec.pending_builds.clone();
+        let entries = stored.chain(pending).map(|(name, pushed)| {
+            let pin = Pin { pushed, ..Pin::default() };
+            (familiar_name(&name).to_owned(), ImageRecord { pin, ..ImageRecord::default() })
         });
         Ok(entries.collect())
     }

@@ -16,9 +16,9 @@ use crate::object::{Value, meta, storage_class};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Result};
 use crate::stacks::execute::uids;
-use crate::stacks::nodes;
 use crate::stacks::objects::{kind, stops_first};
 use crate::stacks::wanted::{NODES_MAX, Wanted};
+use crate::stacks::{nodes, pending_builds};
 
 impl Preparation<'_> {
     pub(super) async fn check_room(
@@ -47,7 +47,12 @@ impl Preparation<'_> {
             running.extend(replaced.flat_map(|workload| self.live.running_pods(workload)));
         }
 
+        // A version that runs never makes way for an image that only one node's Docker has.
         let service = &record.services[name];
+        if !running.is_empty() && !self.is_rollback() {
+            pending_builds::until_stored(self.scope(), record, &service.image, self.report).await?;
+        }
+
         let pin = record.pin_of(service);
         let wanted = Wanted { service: name, pod: &admitted.pod, running, name: &service.image };
         if wanted.running.is_empty() || !stops_first(manifest) || manifest["spec"]["replicas"] == 0

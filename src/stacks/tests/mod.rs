@@ -4,6 +4,7 @@
 //! After every pass it checks that no deployment is recorded as a success unless its version runs, and that a
 //! site that answers keeps answering. `SIM_SEEDS=500` runs more seeds, and `SIM_SEED=n` replays one.
 
+mod builds;
 mod daily;
 mod world;
 

@@ -14,7 +14,7 @@ use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::compose::names::short_hash;
 use crate::interfaces::fan_out::NodeDirectory;
 use crate::interfaces::node::{NodeBody, full_body};
-use crate::model::shared_images::{PushedImages, SharedImage};
+use crate::model::shared_images::{PushedImages, SharedImage, catalog};
 use crate::model::stack::images::Pin;
 use crate::model::stack::node_calls::{Answer, ImageAction, NODE_SERVICE, Question};
 use crate::model::stack::operation::stop_mark;
@@ -352,7 +352,7 @@ impl PushedImages for Node {
     }
 
     async fn usable_in(&self, _: &str) -> Result<Vec<SharedImage>> {
-        Ok(Vec::new())
+        catalog::listed(&*self.0.client()).await
     }
 
     async fn remove(&self, _: &str, name: &str) -> Result<()> {

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
-use crate::cli::ctl::images;
+use crate::cli::ctl::images::{self, LocalImage};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::temp_dir::TempDir;
 use crate::compose::build_options::{Builder, Invocation};
@@ -17,36 +17,81 @@ use crate::compose::project::model::{Pairs, Service};
 use crate::model::stack::images::{familiar_name, name_with_id, repository, repository_of_build};
 use crate::stdx::ids;
 
-/// Builds `image`, and returns a second name that depends on its content. With that name a changed image is
-/// rolled out, and a rollback gets the previous one.
-///
-/// The build is for `node_platform`, such as `linux/arm64`, unless the service has a `platform`.
-pub(super) async fn build(
-    image: &str,
-    service: &Service,
-    build: &Build,
-    node_platform: Option<&str>,
-) -> Result<String> {
-    let mut builds = Builds { inputs: &build.inputs, node_platform, bases: BTreeMap::new() };
-    let built = builds.run(repository(image), Some(image), service, build).await;
+/// An image that has been built.
+pub(super) struct Built {
+    /// Depends on the content. With this name a changed image is rolled out, and a rollback gets the previous
+    /// one.
+    pub name: String,
+    pub image: LocalImage,
+}
 
-    // The cache keeps the layers of the bases, so the next build that uses them is quick.
-    for name in builds.bases.values() {
-        if let Err(error) = images::docker(&["rmi", "--", name]).await {
-            tracing::debug!("failed to remove the base of a build: {error:#}");
-        }
+/// What the builds of a deployment must know of Docker. The fields are `None` if Docker does not answer.
+pub(super) struct Toolchain {
+    /// The major version of the `docker` command.
+    release: Option<u32>,
+    /// The platform for which Docker builds without `--platform`.
+    default_platform: Option<String>,
+}
+
+impl Toolchain {
+    pub(super) async fn find() -> Self {
+        let format = "--format={{.Client.Version}} {{.Server.Os}}/{{.Server.Arch}}";
+        let text = images::docker(&["version", format]).await.unwrap_or_default();
+
+        let chosen = std::env::var("DOCKER_DEFAULT_PLATFORM").ok().filter(|own| !own.is_empty());
+        let native = text.split_once(' ').map(|(_, platform)| platform.to_owned());
+        let release = text.split('.').next().and_then(|major| major.parse().ok());
+        Self { release, default_platform: chosen.or(native) }
     }
-    let own_name = built?;
 
-    let id = images::docker(&["image", "inspect", "--format={{.Id}}", "--", &own_name]).await?;
-    let unique = name_with_id(image, &id);
-    images::docker(&["tag", "--", &own_name, &unique]).await?;
-    images::docker(&["rmi", "--", &own_name]).await?;
-    Ok(unique)
+    /// Builds `image` for `node_platform`, such as `linux/arm64`, unless the service has a `platform`.
+    pub(super) async fn build(
+        &self,
+        image: &str,
+        service: &Service,
+        build: &Build,
+        node_platform: Option<&str>,
+    ) -> Result<Built> {
+        let inputs = &build.inputs;
+        let mut builds = Builds { toolchain: self, inputs, node_platform, bases: BTreeMap::new() };
+        let built = builds.run(repository(image), Some(image), service, build).await;
+
+        // The cache keeps the layers of the bases, so the next build that uses them is quick.
+        for name in builds.bases.values() {
+            if let Err(error) = images::docker(&["rmi", "--", name]).await {
+                tracing::debug!("failed to remove the base of a build: {error:#}");
+            }
+        }
+        let own_name = built?;
+
+        let built = LocalImage::inspect(&own_name).await?;
+        let name = name_with_id(image, built.id.as_str());
+        if !built.tags.iter().any(|tag| familiar_name(tag) == familiar_name(&name)) {
+            images::docker(&["tag", "--", &own_name, &name]).await?;
+        }
+        images::docker(&["rmi", "--", &own_name]).await?;
+        Ok(Built { name, image: built })
+    }
+
+    /// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
+    /// plug-in, and fail on request if they do not.
+    ///
+    /// That failure is wanted for a Dockerfile with an ignore file of its own. The classic builder would skip
+    /// that file, and put into the image what it keeps out.
+    fn must_ask_for_buildkit(&self, build: &Build) -> bool {
+        if std::env::var_os("DOCKER_BUILDKIT").is_some_and(|choice| !choice.is_empty()) {
+            return false;
+        }
+
+        let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
+        self.release < Some(23)
+            || Path::new(&build.context).join(format!("{dockerfile}.dockerignore")).exists()
+    }
 }
 
 /// The build of one service, and those of the services whose images it uses.
 struct Builds<'a> {
+    toolchain: &'a Toolchain,
     inputs: &'a BuildInputs,
     node_platform: Option<&'a str>,
     /// The temporary name of each base that has been built, by its service.
@@ -72,9 +117,15 @@ impl<'a> Builds<'a> {
             }
         }
 
-        let asks_for_buildkit = must_ask_for_buildkit(build).await;
-        let builder = find_builder(asks_for_buildkit).await;
-        let mut invocation = Invocation::new(build, &self.inputs.secrets, &self.bases, builder)?;
+        // Finding the builder takes longer than an unchanged build, and matters only for a few keys.
+        let asks_for_buildkit = self.toolchain.must_ask_for_buildkit(build);
+        let secrets = &self.inputs.secrets;
+        let mut invocation = match Invocation::new(build, secrets, &self.bases, Builder::Classic) {
+            Ok(plain) if plain.warnings.is_empty() => plain,
+            _ => {
+                Invocation::new(build, secrets, &self.bases, find_builder(asks_for_buildkit).await)?
+            }
+        };
         if asks_for_buildkit {
             invocation.environment.insert("DOCKER_BUILDKIT".to_owned(), "1".to_owned());
         }
@@ -93,8 +144,8 @@ impl<'a> Builds<'a> {
             build.tags.iter().for_each(|tag| invocation.add("tag", tag));
         }
 
-        let foreign =
-            foreign_platform(service, self.node_platform, default_platform().await.as_deref());
+        let default_platform = self.toolchain.default_platform.as_deref();
+        let foreign = foreign_platform(service, self.node_platform, default_platform);
         if let Some(platform) = service.platform.as_deref().or(foreign) {
             invocation.add("platform", platform);
         }
@@ -129,24 +180,6 @@ async fn find_builder(is_asked_for: bool) -> Builder {
     let store = images::docker(&["info", "--format={{.DriverStatus}}"]).await;
     let exports = store.is_ok_and(|store| store.contains("io.containerd.snapshotter"));
     if exports { Builder::BuildKitWithExport } else { Builder::BuildKit }
-}
-
-/// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
-/// plug-in, and fail on request if they do not.
-///
-/// That failure is wanted for a Dockerfile with an ignore file of its own. The classic builder would skip
-/// that file, and put into the image what it keeps out.
-async fn must_ask_for_buildkit(build: &Build) -> bool {
-    if std::env::var_os("DOCKER_BUILDKIT").is_some_and(|choice| !choice.is_empty()) {
-        return false;
-    }
-
-    let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
-    let version =
-        images::docker(&["version", "--format={{.Client.Version}}"]).await.unwrap_or_default();
-    let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
-    major < Some(23)
-        || Path::new(&build.context).join(format!("{dockerfile}.dockerignore")).exists()
 }
 
 /// Returns the names of all builds of stacks that the local Docker has.
@@ -190,14 +223,6 @@ fn foreign_platform<'a>(
 ) -> Option<&'a str> {
     let differs = default_platform.is_some() && default_platform != node_platform;
     node_platform.filter(|_| differs && service.platform.is_none())
-}
-
-/// Returns the platform for which Docker builds without `--platform`, or `None` if Docker does not answer.
-async fn default_platform() -> Option<String> {
-    match std::env::var("DOCKER_DEFAULT_PLATFORM") {
-        Ok(platform) if !platform.is_empty() => Some(platform),
-        _ => images::docker(&["version", "--format={{.Server.Os}}/{{.Server.Arch}}"]).await.ok(),
-    }
 }
 
 fn advice_for_foreign_build(platform: &str) -> String {

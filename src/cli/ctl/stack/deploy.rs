@@ -1,12 +1,13 @@
 //! `stack deploy`: submits a request, and follows it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use serde::Deserialize;
 
+use super::built_images::{BuiltImages, Order};
 use super::coverage::Coverage;
 use super::files::LocalDisk;
 use super::follow::{self, Waiting, Warnings};
@@ -14,17 +15,14 @@ use super::git::{self, GitFlags};
 use super::import::project::Leftovers;
 use super::objects::{self, Stack, empty_if_unreadable, namespace_of};
 use super::project::{ProjectFlags, report_refused_routes};
-use super::{build, control, definitions, local_node, sites, variables};
-use crate::cli::ctl::images::Images;
+use super::{control, definitions, local_node, sites, variables};
 use crate::cli::ctl::output::{self, notice};
 use crate::cli::ctl::session::{GlobalFlags, Session};
 use crate::compose::assembly::Submission;
-use crate::compose::names::image_name;
 use crate::compose::project::Options;
 use crate::compose::project::model::Project;
 use crate::compose::record::Record;
 use crate::compose::submission::Draft;
-use crate::model::stack::SHARE_IMAGES;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec};
 use crate::model::stack::parts::PartsError;
 use crate::object::{Value, meta};
@@ -140,16 +138,6 @@ pub(super) async fn prepare_for_run(
     Ok(prepared.with_context(|| format!("the stack has no service {service:?}"))?.manifest)
 }
 
-/// The images that one deployment has built.
-#[derive(Default)]
-struct Builds {
-    /// By service.
-    names: BTreeMap<String, String>,
-    are_local: bool,
-    /// The builds of the same images that the local Docker had before.
-    earlier: BTreeSet<String>,
-}
-
 impl Deploy {
     pub(crate) async fn run(&self, global: &GlobalFlags, session: &Session) -> Result<()> {
         match self.follows_git() {
@@ -206,7 +194,7 @@ impl Deploy {
         if basis.is_none() {
             stack.create_namespace().await?;
         }
-        let builds = self.build(stack, &project, &chosen, &submission.spec).await?;
+        let builds = self.build(stack, &project, &chosen, &submission.spec, basis.as_ref()).await?;
         if let Some(leftovers) = &leftovers {
             leftovers.import(stack, submission.spec.local_node.clone()).await?;
         }
@@ -218,11 +206,7 @@ impl Deploy {
                 (_, submission) = self.load(stack, Some(&latest), disk, warnings).await?;
             }
 
-            let spec = StackSpec {
-                builds: builds.names.clone(),
-                builds_are_local: builds.are_local,
-                ..submission.spec.clone()
-            };
+            let spec = builds.added_to(&submission.spec);
             match stack.submit(&latest, spec, Some(&submission.data)).await? {
                 Some(submitted) => break submitted,
                 None => basis = Some(latest),
@@ -230,7 +214,8 @@ impl Deploy {
         };
 
         super::name::remember_folder(stack, &submitted, &self.project).await;
-        let deployed = follow::run(stack, &submitted, &self.waiting, warnings).await;
+        let following = follow::run(stack, &submitted, &self.waiting, warnings);
+        let deployed = builds.push_during(stack, following).await;
         builds.remove_earlier(stack, &submitted).await;
         if let Ok(deployed) = &deployed
             && !(self.waiting.is_detached() || self.options.prepares_only)
@@ -338,50 +323,23 @@ impl Deploy {
         &self,
         stack: &Stack<'_>,
         project: &Project,
-        chosen: &BTreeSet<String>,
+        services: &BTreeSet<String>,
         spec: &StackSpec,
-    ) -> Result<Builds> {
-        let services = project.services.iter().filter(|(name, _)| chosen.contains(*name));
-        let wanted = Vec::from_iter(
-            services.filter_map(|(name, service)| Some((name, service, service.build.as_ref()?))),
-        );
-        if self.options.no_build || wanted.is_empty() {
-            return Ok(Builds::default());
+        basis: Option<&StackObject>,
+    ) -> Result<BuiltImages> {
+        if self.options.no_build {
+            return Ok(BuiltImages::default());
         }
 
-        let images = Images { session: stack.session, namespace: stack.namespace };
-        let shares_images = !self.options.push && may_push(&images).await?;
-        let mut builds =
-            Builds { are_local: !self.options.push && !shares_images, ..Builds::default() };
-        ensure!(
-            !builds.are_local || spec.local_node.is_some(),
-            "this machine is not a node, so the cluster cannot run the images that it builds. {SHARE_IMAGES}"
-        );
-        for &(name, service, _) in &wanted {
-            let location = project.locate(&["services", name, "build"]);
-            ensure!(
-                !self.options.push || service.image.is_some(),
-                "{location}: --push needs a name such as `image: registry.example/{name}`"
-            );
-        }
-
-        builds.earlier = build::local_builds().await;
-        let platform = images.node_platform().await;
-        for (name, service, definition) in wanted {
-            let image = image_name(stack.name, name, service);
-            output::print(&format!("{name}: building {image}\n"))?;
-            let built = build::build(&image, service, definition, platform.as_deref()).await;
-            let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
-
-            if self.options.push {
-                build::push(&image).await?;
-                build::push(&built).await?;
-            } else if shares_images {
-                output::print(&format!("{name}: {}\n", images.push(&built).await?))?;
-            }
-            builds.names.insert(name.clone(), built);
-        }
-        Ok(builds)
+        let order = Order {
+            project,
+            services,
+            uses_registries: self.options.push,
+            is_on_node: spec.local_node.is_some(),
+            basis,
+            imports: self.options.import,
+        };
+        Box::pin(BuiltImages::build(stack, &order)).await
     }
 }
 
@@ -446,28 +404,4 @@ pub(super) async fn routes_and_services(
         objects.extend(sites::left_behind(stack, &parts).await?);
     }
     Ok(objects)
-}
-
-impl Builds {
-    /// Removes the builds that no revision needs from the local Docker.
-    async fn remove_earlier(&self, stack: &Stack<'_>, submitted: &StackObject) {
-        if self.earlier.is_empty() {
-            return;
-        }
-        let Ok(Some(latest)) = stack.find().await else { return };
-
-        // A build that was never pushed exists only here, and a stack in another namespace may need it.
-        let was_own = |name: &str| !self.are_local || submitted.status.kept_images.contains(name);
-        let is_needed = |name: &str| latest.status.kept_images.contains(name) || !was_own(name);
-        build::remove_builds(&self.earlier, self.names.values(), is_needed).await;
-    }
-}
-
-/// Whether the cluster takes images, and the user has been given access to them.
-async fn may_push(images: &Images<'_>) -> Result<bool> {
-    match images.list().await {
-        Ok(_) => Ok(true),
-        Err(status) if matches!(status.code, 403 | 404) => Ok(false),
-        Err(status) => Err(status.into()),
-    }
 }

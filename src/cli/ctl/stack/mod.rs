@@ -9,6 +9,7 @@
 //! | `project` | turns a loaded project into a submission |
 //! | `variables` | the stored variables, and `stack env` |
 //! | `build` | builds images with the local Docker, and removes its old builds |
+//! | `built_images` | the builds of one deployment, and their way to the cluster |
 //! | `deploy`, `rollback` | `stack deploy` and `stack rollback` |
 //! | `update` | `stack update` |
 //! | `git` | `stack deploy --git`, `stack git` and `stack approve` |
@@ -28,6 +29,7 @@
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
+mod built_images;
 mod containers;
 pub(super) mod control;
 pub(super) mod copy;
