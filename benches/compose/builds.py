@@ -2,11 +2,11 @@
 
 import shutil
 
-from apps import App, Deployment, new_word
+from apps import App, Compose, Deployment, new_word
 from bench import QUICK_ROUNDS, Bench
 from deployments import deploy_unchanged
 from files import write_random
-from harness.checks import run
+from harness.checks import CheckFailed, require, run
 from report import BUILD, UNCHANGED
 from waits import Change
 
@@ -21,6 +21,21 @@ def make_base(bench: Bench) -> str:
     run("sh", "-c", 'tar -C "$0" -c . | docker import - "$1"', root, image)
     shutil.rmtree(root)
     return image
+
+
+def warm_up(compose: Compose) -> None:
+    """A builder's own start, and its first look at the base, must not count for the program that goes first."""
+    context = compose.directory / "context"
+    (context / "line").write_text("warm-up\n")
+    run("sh", "-c", 'DOCKER_BUILDKIT=1 docker build --quiet "$0" || docker build --quiet "$0"', context)
+
+    try:
+        compose.run("build")
+    except CheckFailed as error:
+        require("requires buildx" in str(error), str(error))
+        print("RESULT this buildx is too old for Compose, which therefore uses the classic builder")
+        compose.uses_classic_builder = True
+        compose.run("build")
 
 
 def build(app: App, change: Change) -> Deployment:
@@ -40,12 +55,7 @@ def builds(bench: Bench) -> None:
             (app.directory / "context/Dockerfile").write_text(f"FROM {base}\nCOPY line /line\n")
             app.add_service("web", is_published=True, build="context")
 
-        # The builder's own start, and its first look at the base, must not count for the program that goes first.
-        context = pair.compose.directory / "context"
-        (context / "line").write_text("warm-up\n")
-        pair.compose.run("build")
-        run("sh", "-c", 'DOCKER_BUILDKIT=1 docker build --quiet "$0" || docker build --quiet "$0"', context)
-
+        warm_up(pair.compose)
         bench.compare("First build", BUILD, pair, lambda app: build(app, Change.FIRST))
         bench.compare("Unchanged build", UNCHANGED, pair, deploy_unchanged, QUICK_ROUNDS)
         bench.compare("Changed build", BUILD, pair, lambda app: build(app, Change.WITH_TRIAL))

@@ -1,16 +1,16 @@
 """The parts that copy a stack's data: backups, restores, staging copies, the export and the import."""
 
+import math
 import shutil
 import time
 from pathlib import Path
 
-from apps import Compose, Deployment, Stack
+from apps import App, Compose, Deployment, Stack
 from bench import Bench, Pair
 from files import fill, require_content
 from harness.checks import require
-from host import Site
 from report import UNCHANGED
-from timing import Run, moment_of, timed
+from timing import Run, timed
 from waits import Change
 
 BACKUP_ROUNDS = 3
@@ -19,8 +19,7 @@ REST_SECONDS = 3
 
 
 def back_up(stack: Stack) -> float:
-    """Backs up all volumes of the service that has the first one."""
-    return stack.ctl("volume", "backup", "--namespace", stack.name, stack.volumes[0]).seconds
+    return stack.ctl("volume", "backup", "--all", "--namespace", stack.name).seconds
 
 
 def stack_data(bench: Bench, shop: Pair) -> None:
@@ -61,7 +60,7 @@ def stack_data(bench: Bench, shop: Pair) -> None:
 def staging(bench: Bench, original: Stack, content: str) -> None:
     copy = Stack(bench.host, f"{original.name}-copy")
     copy.services = original.services
-    copy.sites = {"web": Site(80, f"{copy.name}.test")}
+    copy.sites = {"web": bench.host.add_name(f"{copy.name}.test")}
 
     def make() -> Deployment:
         command = [*original.command(f"copy --host web={copy.sites['web'].name}"), copy.name]
@@ -106,31 +105,35 @@ class Restic:
         return seconds
 
 
+def volume_paths(app: App) -> list[Path]:
+    """Each service has one volume, which has the service's name."""
+    return [app.path(name, f"/{name}") for name in app.volumes]
+
+
 def restore_volumes(stack: Stack, contents: list[str]) -> float:
     """This also shows that the backups before it were real."""
-    for name in stack.volumes:
-        (stack.path("web", f"/{name}") / "large").unlink()
+    for path in volume_paths(stack):
+        (path / "large").unlink()
 
-    done = stack.ctl("volume", "restore", "--namespace", stack.name, "--all-claims", stack.volumes[0])
-    moment_of("the service runs again", lambda: stack.sites["web"].serves(since=done.started))
-    for name, content in zip(stack.volumes, contents, strict=True):
-        require_content(stack.path("web", f"/{name}"), content)
-    return done.seconds
+    deployment = stack.deploy(Change.FIRST, command=stack.command("restore --yes"))
+    for path, content in zip(volume_paths(stack), contents, strict=True):
+        require_content(path, content)
+    return deployment.until_served
 
 
 def back_up_volumes(bench: Bench, count: int) -> None:
-    """One service has all the volumes, which share the size's data equally."""
-    size = bench.size
-    bench.input = f"{count} × {size.megabytes // count} MB"
+    """The volumes share the size's data equally."""
+    megabytes = math.ceil(bench.size.megabytes / count)
+    bench.input = f"{count} × {megabytes} MB"
 
     with bench.temporary_pair("backup") as pair:
         contents = {}
         for app in pair:
-            volumes = [f"data{number}" for number in range(count)]
-            app.add_service("web", is_published=True, volumes=volumes, image=bench.image)
+            for number in range(count - 1):
+                app.add_service(f"db{number}", volumes=[f"db{number}"], image=bench.image)
+            app.add_service("web", is_published=True, volumes=["web"], image=bench.image, depends_on=list(app.services))
             app.deploy(Change.FIRST)
-            paths = [app.path("web", f"/{name}") for name in volumes]
-            contents[app] = [fill(path, size.megabytes // count, size.files // count) for path in paths]
+            contents[app] = [fill(path, megabytes, bench.size.files // count) for path in volume_paths(app)]
 
         stack = pair.stack
         restic = Restic(pair.compose)
@@ -139,7 +142,7 @@ def back_up_volumes(bench: Bench, count: int) -> None:
         bench.measure("First backup", lambda: back_up(stack), restic.back_up)
         bench.measure("Unchanged backup", lambda: back_up(stack), restic.back_up, UNCHANGED, BACKUP_ROUNDS)
         bench.measure(
-            "`volume restore`",
+            "`restore` beside restic's",
             lambda: restore_volumes(stack, contents[stack]),
             lambda: restic.restore(contents[pair.compose]),
         )

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from apps import App, Deployment, new_word
 from bench import QUICK_ROUNDS, Bench, Pair
 from harness.checks import CheckFailed, require, run
-from host import GIT_PORT, Site
+from host import GIT_PORT
 from report import ANY_COMMAND, UNCHANGED, WORK
 from timing import moment_of
 from waits import Change
@@ -107,7 +107,7 @@ def update(bench: Bench, shop: Pair) -> None:
 
 def sites(bench: Bench, shop: Pair) -> None:
     stack = shop.stack
-    site = Site(80, f"{stack.name}.test")
+    site = bench.host.add_name(f"{stack.name}.test")
 
     def add() -> Deployment:
         done = stack.run(f"deploy --host web={site.name}", until=site.serves)

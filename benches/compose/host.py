@@ -49,6 +49,12 @@ class Host:
         run(sys.executable, STACK_TEST / "registry.py", "push", self.work, repository, f"VERSION={version}")
         return f"{REGISTRY}/{repository}"
 
+    def add_name(self, name: str) -> "Site":
+        """Lets a name lead to the ingress. `deploy` checks a site, and would otherwise wait for DNS."""
+        with (self.work / "hosts").open("a") as hosts:
+            hosts.write(f"{ADDRESS} {name}\n")
+        return Site(80, name)
+
     def provide(self, repository: str) -> str:
         """Publishes an image and pulls it, so that no deployment has to."""
         image = self.publish(repository, repository)
@@ -121,7 +127,8 @@ class Site:
         return page
 
     def is_unknown(self) -> bool:
-        return Server(ADDRESS, self.port).send("GET", "/", headers={"Host": self.name}).status == 404
+        """The ingress closes its port with its last route, which gives the status 0."""
+        return Server(ADDRESS, self.port).send("GET", "/", headers={"Host": self.name}).status in (0, 404)
 
     def serves(self, word: str = "", since: float = 0) -> bool:
         """Whether the page has this word, and comes from a container that has started since then."""

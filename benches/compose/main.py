@@ -8,6 +8,7 @@ import argparse
 import dataclasses
 import os
 import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -74,6 +75,8 @@ def parse_options() -> argparse.Namespace:
 
 def print_versions() -> None:
     print_version("Docker", "dockerd", "--version")
+    if subprocess.run(["docker", "buildx", "version"], capture_output=True, check=False).returncode == 0:
+        print_version("buildx", "docker", "buildx", "version")
     print_version("restic", "restic", "version")
 
     # conda-forge's build calls its version "dev", but the record of its package has the number.
