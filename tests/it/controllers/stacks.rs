@@ -171,6 +171,42 @@ async fn an_unchanged_deployment_repairs_edits_and_makes_no_revision() {
 }
 
 #[tokio::test]
+async fn a_repeated_request_keeps_its_secrets_unless_it_has_a_flag_for_one_use() {
+    let shop = Shop::start().await;
+    shop.write_project("environment: {PASSWORD: walnut}");
+    shop.ctl("stack deploy shop");
+    let first = shop.outcome().await["history"].take();
+    shop.ctl("stack deploy shop");
+    assert_eq!(shop.outcome().await["history"], first);
+
+    for _ in 0..2 {
+        shop.ctl("stack deploy shop --force-recreate");
+        assert_eq!(shop.stack().await["spec"]["forceRecreate"], true);
+    }
+
+    shop.ctl("stack deploy shop");
+    shop.write_project("environment: {PASSWORD: hazel}");
+    shop.ctl("stack deploy shop");
+    assert_eq!(shop.variable().await, "hazel");
+}
+
+#[tokio::test]
+async fn an_unchanged_deployment_needs_the_right_to_write_the_objects() {
+    let shop = Shop::start().await;
+    shop.write_project("command: one");
+    shop.ctl("stack deploy shop");
+
+    let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["get", "list", "watch"]},
+        {"apiGroups": ["stack.clusterd.io"], "resources": ["stacks"], "verbs": ["patch"]}]);
+    shop.grant("ann", rules).await;
+    eventually("the grant applies", async || {
+        shop.send_as("ann", &format!("GET {STACKS}/shop"), Value::Null).await.code == 200
+    })
+    .await;
+    shop.assert_refused("--as ann stack deploy shop", "cannot patch resource \"deployments\"");
+}
+
+#[tokio::test]
 async fn a_deleted_route_secret_or_workload_is_noticed_and_returns_as_it_was() {
     let shop = Shop::start().await;
     shop.write_project("expose: [80], environment: {PASSWORD: walnut}");
