@@ -17,6 +17,7 @@ use super::staging::closed_by;
 use super::watches::{Workloads, find_stack, on_change};
 use crate::client::Target;
 use crate::model::stack::kind::{Outcome, RESTORING, Stack, StackStatus, Stage};
+use crate::object::stack::REMOVING;
 use crate::object::{Status, status};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
@@ -208,7 +209,7 @@ impl Controller for StackController {
             return Ok(Action::Await);
         }
 
-        let earlier = earlier.filter(|(uid, _)| uid == stack.uid() && !stack.is_deleting());
+        let earlier = earlier.filter(|(uid, _)| uid == stack.uid());
         let mut memory = earlier.map(|(_, memory)| memory).unwrap_or_default();
         let scope = Scope::new(self.context.clone(), &stack);
         let result = pass::Pass {
@@ -229,7 +230,8 @@ impl Controller for StackController {
         }
 
         let status = result.as_ref().map_or(&stack.status, |(status, _)| status);
-        let is_pending = status.observed_generation != stack.generation();
+        let is_pending =
+            status.observed_generation != stack.generation() || status.state == REMOVING;
         if stage(status) != Stage::Ended || status.is_operating() || is_pending {
             self.memories.lock().insert(key.clone(), (stack.uid().to_owned(), memory));
         }

@@ -121,6 +121,14 @@ impl Live {
         Ok(())
     }
 
+    #[cfg(test)]
+    pub(super) fn of(objects: &[Value], pods: Vec<Pod>) -> Self {
+        let mut live = Self::default();
+        objects.iter().for_each(|object| live.add(object.clone()));
+        pods.into_iter().for_each(|pod| live.add_pod(pod));
+        live
+    }
+
     fn add_pod(&mut self, pod: Pod) {
         if !is_one_off(&pod) {
             self.pods.entry(service_of(&pod).to_owned()).or_default().push(pod);

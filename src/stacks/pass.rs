@@ -78,7 +78,12 @@ impl Pass<'_> {
     pub(super) async fn run(&mut self) -> status::Result<(StackStatus, Option<Duration>)> {
         let mut status = self.stack.status.clone();
         let result = match self.stack.is_deleting() {
-            true => remove::run(&self.scope, self.stack, &mut status).await,
+            true => {
+                // This cancels any preparation.
+                let live = std::mem::take(&mut self.memory.live);
+                *self.memory = Memory { live, ..Memory::default() };
+                remove::run(&self.scope, self.stack, &mut self.memory.live, &mut status).await
+            }
             false => Box::pin(self.advance(&mut status)).await,
         };
 

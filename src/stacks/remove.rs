@@ -31,6 +31,7 @@ const REASON: &str = "the stack is being removed";
 pub(super) async fn run(
     scope: &Scope,
     stack: &Stack,
+    live: &mut Live,
     status: &mut StackStatus,
 ) -> Result<Option<Duration>> {
     let mut finalizers = stack.metadata.finalizers.clone().unwrap_or_default();
@@ -42,12 +43,12 @@ pub(super) async fn run(
     let namespace = scope.get::<Namespace>("", &scope.namespace).await?;
     if history::has_valid_name(stack) && !namespace.is_some_and(|namespace| namespace.is_deleting())
     {
-        let live = Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
-        let failure = match delete_objects(scope, stack, &live).await {
+        live.refresh(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
+        let failure = match delete_objects(scope, stack, live).await {
             Ok(true) => {
-                left_images::leave(scope, &live, &stack.status).await?;
+                left_images::leave(scope, live, &stack.status).await?;
                 staging::delete_policy(scope, REASON).await?;
-                left_variables::leave(scope, &live, &stack.status).await?;
+                left_variables::leave(scope, live, &stack.status).await?;
                 return release(scope, stack, &mut finalizers).await;
             }
             Ok(false) => None,

@@ -73,3 +73,37 @@ pub(in crate::stacks) fn next<'a>(
     }
     Stopping { due, is_done: left.is_empty() }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::annotations::SERVICE_LABEL;
+    use crate::reconcile::Object;
+
+    #[test]
+    fn a_dependency_stops_once_the_containers_that_need_it_have_exited() {
+        let time = "2027-01-01T00:00:00Z";
+        let workload = |name: &str, needs: &str| {
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata":
+                {"name": name, "labels": {SERVICE_LABEL: name}, "annotations": {DEPENDS_ON: needs}}})
+        };
+        let mut workloads = [workload("db", ""), workload("web", "db")];
+        workloads[1]["metadata"]["deletionTimestamp"] = json!(time);
+
+        let exited = json!({"terminated": {"exitCode": 1}});
+        for (state, deleted, is_due) in [
+            (json!({"running": {}}), Some(time), false),
+            (exited.clone(), None, false),
+            (exited, Some(time), true),
+        ] {
+            let pod = json!({"metadata": {"labels": {SERVICE_LABEL: "web"}, "deletionTimestamp": deleted},
+                "status": {"containerStatuses": [{"state": state}]}});
+            let live = Live::of(&workloads, vec![Pod::from_value(pod).unwrap()]);
+
+            let stopping = next(&Vec::from_iter(live.workloads()), &live, time.parse().unwrap());
+            assert_eq!((stopping.due.len(), stopping.is_done), (usize::from(is_due), false));
+        }
+    }
+}
