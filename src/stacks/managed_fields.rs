@@ -1,7 +1,7 @@
 //! Reads from an object's `managedFields` which of its fields the stack owns. Pure functions.
 //!
 //! The API server takes a field from the stack when somebody else changes or removes it. So the object itself
-//! tells whether applying a manifest again would change anything, and a deployment can leave that request out.
+//! tells whether applying a manifest again would change anything, and a deployment can skip that request.
 
 use serde_json::json;
 

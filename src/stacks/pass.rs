@@ -359,7 +359,7 @@ impl Pass<'_> {
         found.images = history::images_of(&record);
         super::new_images::plan::note_accepted(status, &record);
 
-        // Only a deployment that adds no revision may keep the record, because revisions are told apart by it.
+        // Only a deployment that adds no revision may keep the record, which tells revisions apart.
         let latest =
             status.latest_accepted().filter(|latest| history::repeats(latest, &found.changes));
         let latest = latest.and_then(|latest| latest.record.as_ref());

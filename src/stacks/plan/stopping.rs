@@ -86,8 +86,8 @@ mod tests {
     fn a_dependency_stops_once_the_containers_that_need_it_have_exited() {
         let time = "2027-01-01T00:00:00Z";
         let workload = |name: &str, needs: &str| {
-            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata":
-                {"name": name, "labels": {SERVICE_LABEL: name}, "annotations": {DEPENDS_ON: needs}}})
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name,
+                "labels": {SERVICE_LABEL: name}, "annotations": {DEPENDS_ON: needs}}})
         };
         let mut workloads = [workload("db", ""), workload("web", "db")];
         workloads[1]["metadata"]["deletionTimestamp"] = json!(time);
@@ -98,7 +98,8 @@ mod tests {
             (exited.clone(), None, false),
             (exited, Some(time), true),
         ] {
-            let pod = json!({"metadata": {"labels": {SERVICE_LABEL: "web"}, "deletionTimestamp": deleted},
+            let pod = json!({
+                "metadata": {"labels": {SERVICE_LABEL: "web"}, "deletionTimestamp": deleted},
                 "status": {"containerStatuses": [{"state": state}]}});
             let live = Live::of(&workloads, vec![Pod::from_value(pod).unwrap()]);
 

@@ -58,7 +58,7 @@ impl Simulation {
         std::mem::take(&mut self.world.events)
     }
 
-    /// Lets the latest request end, and returns the services whose pods were told to skip the drain, in order.
+    /// Lets the latest request end, and returns the services whose pods have skipped the drain, in order.
     async fn undrained_services(&mut self) -> Vec<String> {
         let mut found = Vec::new();
         for _ in 0..SETTLE_SECONDS {

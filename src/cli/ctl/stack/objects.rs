@@ -25,8 +25,8 @@ const INGRESSES: &str = "ingresses.networking.k8s.io";
 pub(super) const TRAEFIK_ROUTES: [&str; 2] = ["ingressroutes.traefik.io", "middlewares.traefik.io"];
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The resources that the commands list, each with its version and kind. Discovery would take longer than most
-/// of the commands themselves.
+/// The resources that the commands list, each with its version and kind. Discovery would take longer than
+/// most of the commands themselves.
 const RESOURCES: [(&str, &str, &str); 14] = [
     ("configmaps", "v1", "ConfigMap"),
     ("daemonsets.apps", "v1", "DaemonSet"),

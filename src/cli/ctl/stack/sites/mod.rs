@@ -98,7 +98,7 @@ pub(crate) async fn print(stack: &Stack<'_>, sites: &[Site]) -> Result<()> {
 }
 
 impl Checker<'_> {
-    /// Waits before another attempt. A route is usually there within moments, but a certificate takes seconds.
+    /// Waits before another attempt. A route is usually there at once, but a certificate takes seconds.
     async fn pause(&self) {
         tokio::time::sleep((self.started.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
