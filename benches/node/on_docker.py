@@ -5,7 +5,15 @@ import subprocess
 from dataclasses import dataclass
 
 from host import ADDRESS, Host
-from stack import RUNTIME, SAMPLE_IMAGE, SURGE, compose_file, is_at_least, missing, version
+from stack import (
+    RUNTIME,
+    SAMPLE_IMAGE,
+    SURGE,
+    compose_file,
+    is_at_least,
+    missing,
+    version,
+)
 from workload import KUBECONFIG, KubernetesWorkload
 
 ENGINE = ["dockerd", *RUNTIME]

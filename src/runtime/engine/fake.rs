@@ -140,8 +140,8 @@ impl FakeEngine {
         self.state.lock().unreachable = unreachable;
     }
 
-    /// Blocks calls of one engine operation ("list", "stop" or "exec_exit") until [`Self::release`]. A
-    /// blocked list returns the containers as they were when it was called.
+    /// Blocks calls of one engine operation ("list", "stop", "remove" or "exec_exit") until
+    /// [`Self::release`]. A blocked list returns the containers as they were when it was called.
     pub fn hold(&self, operation: &'static str) {
         self.blocked.send_replace(operation);
     }
@@ -379,6 +379,7 @@ impl ContainerEngine for FakeEngine {
 
     async fn remove(&self, id: &str) -> Result<()> {
         drop(self.lock_state_if_reachable()?);
+        self.wait_while_blocked("remove").await;
         self.mark_container_exited(id, 137);
         let Some((_, container)) = self.lock_state_if_reachable()?.containers.remove(id) else {
             return Ok(());

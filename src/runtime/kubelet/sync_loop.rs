@@ -99,7 +99,8 @@ impl SyncLoop {
         self.kubelet.shims.observe_list(&all);
         if self.containers.is_none() {
             for left in all.iter().filter(|container| container.state == State::Created) {
-                self.kubelet.tasks.spawn_once("left start", shims::end_left_start(left.id.clone()));
+                let watch = shims::end_left_start(left.id.clone(), self.kubelet.tasks.stop_token());
+                self.kubelet.tasks.spawn_once("left start", watch);
             }
         }
 

@@ -158,6 +158,10 @@ impl Worker {
 
     /// Deletes a terminated pod from the API if it is marked for deletion, then releases its local state.
     pub(super) fn finalize_terminated_pod(&mut self) {
+        // The event that ends the worker is followed by one more sync.
+        if self.ended {
+            return;
+        }
         if self.gone {
             self.release_pod_resources();
             return;

@@ -25,6 +25,7 @@ use clap::ValueEnum;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use self::seats::{Seats, Suspect, Workload};
 use self::watchdog::{CREATE_TIME_MAX, end_stuck_create};
@@ -210,6 +211,6 @@ fn suspect(model: &PodModel, spec: &ContainerSpec) -> Suspect {
 
 /// Ends the start of a container that an earlier process has created, if that start hangs. The pod's worker
 /// replaces the container in any case.
-pub(in crate::runtime) async fn end_left_start(id: String) {
-    timeout(LEFT_START_TIME, end_stuck_create(&id, || false)).await.ok();
+pub(in crate::runtime) async fn end_left_start(id: String, stop: CancellationToken) {
+    stop.run_until_cancelled(timeout(LEFT_START_TIME, end_stuck_create(&id, || false))).await;
 }

@@ -1,4 +1,4 @@
-//! Tests of the restarts of a stack's service.
+//! Tests of the restarts and the end of a stack's service.
 
 use super::docker_support::count_events;
 use super::*;
@@ -49,5 +49,20 @@ async fn a_service_is_in_a_crash_loop_once_its_delay_has_reached_ten_seconds() {
     let reason = |pod: &Value| first_container_status(pod)["state"]["waiting"]["reason"].clone();
     let pod = fixture.wait_for_pod("worker", |pod| reason(pod) == "CrashLoopBackOff").await;
     assert_eq!(first_container_status(&pod)["restartCount"], 7);
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_service_does_not_wait_for_the_removal_of_its_sandbox() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = start_service(&fixture).await;
+
+    fixture.engine.hold("remove");
+    fixture.delete_pod("worker", Some(30)).await;
+    fixture.wait_until(|fixture| fixture.server.all(&core::Pod::gvr()).is_empty()).await;
+    assert!(fixture.container_of("worker").is_none() && fixture.network.attached().is_empty());
+
+    fixture.engine.release();
+    fixture.wait_until(|fixture| fixture.engine.containers().is_empty()).await;
     host.tasks.shutdown().await;
 }

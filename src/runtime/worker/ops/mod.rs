@@ -39,7 +39,7 @@ use crate::runtime::volumes::copies::restore_test;
 use crate::runtime::volumes::stack::{anonymous, host_paths, rescue};
 use crate::runtime::volumes::{self, Volumes};
 use crate::runtime::{
-    Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
+    Host, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
 use crate::stdx::tasks::blocking::spawn_blocking;
 
@@ -484,7 +484,7 @@ pub(super) async fn try_inspect(host: &Host, id: &str) -> Option<Container> {
 
 /// Releases the pod's sandbox, network, claims and volumes. Containers are retained for their logs.
 async fn teardown(
-    kubelet: &Kubelet,
+    kubelet: &SharedKubelet,
     model: &PodModel,
     sandbox: Option<Container>,
 ) -> Result<(), TeardownError> {
@@ -494,10 +494,19 @@ async fn teardown(
         kubelet.network.detach(uid).await.map_err(TeardownError::Network)?;
     }
 
-    if let Some(sandbox) = sandbox {
-        kubelet.engine.remove(&sandbox.id).await?;
+    let removal = remove_sandbox(kubelet.clone(), uid.to_owned(), sandbox);
+    if model.pod.is_deleting() && model.pod.label(STACK_LABEL).is_some() {
+        // The sandbox has no address and no volume now, so a service's next pod need not wait for its
+        // end. What remains after a failure goes with the pod's containers, or as an orphan.
+        let stop = kubelet.tasks.stop_token();
+        kubelet.tasks.spawn_once("sandbox removal", async move {
+            if let Some(Err(error)) = stop.run_until_cancelled(removal).await {
+                tracing::debug!(%error, "failed to remove a sandbox");
+            }
+        });
+    } else {
+        removal.await?;
     }
-    kubelet.cgroups.remove_pod(uid).await;
 
     // A failing driver must not keep the volumes, which an eviction may need to free.
     let unprepared = devices::unprepare_claims(kubelet, model).await;
@@ -515,6 +524,18 @@ async fn teardown(
     });
     cleaned.await??;
     Ok(unprepared?)
+}
+
+async fn remove_sandbox(
+    kubelet: SharedKubelet,
+    uid: String,
+    sandbox: Option<Container>,
+) -> Result<(), EngineError> {
+    if let Some(sandbox) = sandbox {
+        kubelet.engine.remove(&sandbox.id).await?;
+    }
+    kubelet.cgroups.remove_pod(&uid).await;
+    Ok(())
 }
 
 /// Removes all containers and files of a deleted pod.
