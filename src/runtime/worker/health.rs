@@ -88,8 +88,7 @@ impl Worker {
 
         let age = self.kubelet.clock.now().duration_since(started_at);
         let check = ImageCheck {
-            host: self.kubelet.host.clone(),
-            readers: self.kubelet.volumes.readers.clone(),
+            kubelet: self.kubelet.clone(),
             subject: ProbeTarget {
                 model: self.model.clone(),
                 unit: unit.clone(),

@@ -2,7 +2,6 @@
 //!
 //! The check never ends a container. `health` decides what follows from its result.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -13,10 +12,9 @@ use super::probes;
 use crate::object::annotations::{IMAGE_HEALTHCHECK, STACK_LABEL};
 use crate::object::lifecycle::{HEALTH_TIMES, Health, HealthTimes, START_PERIOD_ASSUMED};
 use crate::reconcile::Object;
-use crate::runtime::SharedHost;
+use crate::runtime::SharedKubelet;
 use crate::runtime::engine::EngineError;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
-use crate::runtime::volumes::copies::readers::Readers;
 
 /// Docker's defaults.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -141,8 +139,7 @@ impl Tracker {
 
 /// The task that checks one container.
 pub(super) struct ImageCheck {
-    pub host: SharedHost,
-    pub readers: Arc<Readers>,
+    pub kubelet: SharedKubelet,
     pub subject: ProbeTarget,
     pub role: Role,
     /// The health that an earlier process of clusterd has reported.
@@ -152,7 +149,7 @@ pub(super) struct ImageCheck {
 impl ImageCheck {
     /// Passes each verdict to `publish`. It returns only if the image has no check.
     pub(super) async fn run(self, publish: impl Fn(Verdict) + Send + Sync) {
-        let Self { host, readers, subject, role, .. } = &self;
+        let Self { kubelet, subject, role, .. } = &self;
         let began = Instant::now();
         let Some((probe, of_image)) = self.read_check().await else {
             publish(Verdict::Absent);
@@ -164,8 +161,7 @@ impl ImageCheck {
         publish(Verdict::Known(health));
 
         loop {
-            let outcome =
-                probes::run_with_retries(host, readers, &probe, subject, tracker.timeout).await;
+            let outcome = probes::run_with_retries(kubelet, &probe, subject, tracker.timeout).await;
             let age = subject.age + began.elapsed();
             let before = tracker.health;
             if !matches!(outcome, Outcome::Error(_)) {
@@ -176,7 +172,7 @@ impl ImageCheck {
             if *role == Role::Required || tracker.health != before {
                 let kind =
                     if tracker.has_passed { ProbeKind::Readiness } else { ProbeKind::Startup };
-                probes::report_failure(host, subject, kind, &outcome);
+                probes::report_failure(kubelet, subject, kind, &outcome);
             }
             publish(Verdict::Known(tracker.health));
             sleep(tracker.time_to_next_check(*role, age)).await;
@@ -195,7 +191,7 @@ impl ImageCheck {
     }
 
     async fn try_read_check(&self) -> Result<Option<(core::Probe, HealthTimes)>, EngineError> {
-        let engine = &*self.host.engine;
+        let engine = &*self.kubelet.engine;
         let image = engine.inspect(&self.subject.id).await?.image_id;
         let words = engine.image_healthcheck(&image).await?;
         if words.is_empty() {

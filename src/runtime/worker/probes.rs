@@ -3,16 +3,15 @@
 //! Each probe has its own task, because periods differ and a slow probe must not delay others. A task
 //! reports only changes of the result; the planner decides what follows.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
+use tokio::time::Instant;
 
 use super::{grpc_health, hooks, http_get, trial};
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
-use crate::runtime::volumes::copies::readers::Readers;
-use crate::runtime::{Host, SharedHost, engine_outage};
+use crate::runtime::{Host, Kubelet, SharedKubelet, engine_outage};
 use crate::stdx::net::ip::join_host_port;
 
 pub use super::probe_types::Outcome;
@@ -57,15 +56,14 @@ impl ThresholdTracker {
 /// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
 /// whether to continue.
 pub(in crate::runtime) async fn run_prober(
-    host: SharedHost,
-    readers: Arc<Readers>,
+    kubelet: SharedKubelet,
     kind: ProbeKind,
     subject: ProbeTarget,
     on_change: impl Fn(bool) -> bool + Send + Sync,
 ) {
     let Some(probe) = kind.of(&subject.unit).cloned() else { return };
     if trial::is_trial(kind, &probe) {
-        trial::wait_until_passed(&host, &subject).await;
+        trial::wait_until_passed(&kubelet, &subject).await;
         on_change(true);
         return;
     }
@@ -83,13 +81,13 @@ pub(in crate::runtime) async fn run_prober(
     loop {
         ticks.tick().await;
         if is_over_network(&probe) && tracker.is_passing() {
-            ticks.reset_after(until_whole_second(host.clock.monotonic(), period));
+            ticks.reset_after(until_whole_second(kubelet.clock.monotonic(), period));
         }
 
-        let outcome = run_with_retries(&host, &readers, &probe, &subject, timeout).await;
+        let outcome = run_with_retries(&kubelet, &probe, &subject, timeout).await;
 
-        host.stats.probes.record(&subject, kind, &outcome);
-        report_failure(&host, &subject, kind, &outcome);
+        kubelet.stats.probes.record(&subject, kind, &outcome);
+        report_failure(&kubelet, &subject, kind, &outcome);
 
         let good = match outcome {
             Outcome::Success => true,
@@ -118,20 +116,27 @@ fn until_whole_second(now: Duration, period: Duration) -> Duration {
 
 /// Repeats a probe that could not be run, or that a copy of the pod's volume may have frozen.
 pub(super) async fn run_with_retries(
-    host: &Host,
-    readers: &Readers,
+    kubelet: &Kubelet,
     probe: &core::Probe,
     subject: &ProbeTarget,
     timeout: Duration,
 ) -> Outcome {
     let pod = subject.model.pod.uid();
+    let readers = &kubelet.volumes.readers;
     let mut attempts = 0;
 
     loop {
         readers.thawed(pod).await;
         let was_copied = readers.may_freeze(pod);
-        let outcome = run_once(host, probe, subject, timeout).await;
+        let began = Instant::now();
+        let mut outcome = run_once(kubelet, probe, subject, timeout).await;
         attempts += 1;
+
+        // A command that has waited for its shim says nothing about the container.
+        let has_timed_out = matches!(outcome, Outcome::Failure(_)) && began.elapsed() >= timeout;
+        if has_timed_out && probe.exec.is_some() && kubelet.shims.was_locked(pod, began) {
+            outcome = Outcome::Error("another container's start has held up the shim".to_owned());
+        }
 
         let is_in_doubt = match outcome {
             Outcome::Success => false,

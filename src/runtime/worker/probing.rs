@@ -74,9 +74,7 @@ impl Worker {
         let events = self.mailbox.sender.clone();
         let id = subject.id.clone();
         let (publish, mut results) = watch::channel(false);
-        let host = self.kubelet.host.clone();
-        let readers = self.kubelet.volumes.readers.clone();
-        let prober = probes::run_prober(host, readers, kind, subject, move |good| {
+        let prober = probes::run_prober(self.kubelet.clone(), kind, subject, move |good| {
             publish.send_replace(good);
             kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
         });

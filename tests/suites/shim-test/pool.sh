@@ -82,7 +82,8 @@ scenario_isolation() {
   await_ready remote 1
   expect "a pod with a volume on FUSE has its own shim" "$(count_in_shim "$(pods_of remote)")" 2
 
-  ctl label namespace default clusterd.io/confined=true >/dev/null
+  await ctl delete deployment remote
+  ctl label namespace default clusterd.io/confined=true pod-security.kubernetes.io/enforce=baseline >/dev/null
   deployment tenant 1
   await_ready tenant 1
   expect "so has a pod of a confined namespace" "$(count_in_shim "$(pods_of tenant)")" 2

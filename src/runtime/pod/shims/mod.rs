@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::seats::{Seats, Suspect, Workload};
-use self::watchdog::{CREATE_TIME_MAX, end_stuck_create};
+use self::watchdog::{CREATE_TIME_MAX, SEARCH_INTERVAL, end_stuck_create};
 use super::model::PodModel;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object};
@@ -148,6 +148,11 @@ impl Shims {
         self.seats.lock().hanging.contains(suspect)
     }
 
+    /// Whether a slow start has held up a pod's shim at some time after `since`.
+    pub fn was_locked(&self, uid: &str, since: Instant) -> bool {
+        self.seats.lock().locked_at(uid).is_some_and(|seen| seen + SEARCH_INTERVAL >= since)
+    }
+
     /// Starts a sandbox, which then keeps the shim running for the pod's containers.
     pub async fn start_sandbox(
         &self,
@@ -193,9 +198,13 @@ impl Shims {
             return Ok(StartOutcome::Started);
         }
 
+        let on_sighting = || {
+            self.seats.lock().note_locked(&spec.shim_group);
+            if self.is_hanging(&suspect) { Duration::ZERO } else { CREATE_TIME_MAX }
+        };
         tokio::select! {
             started = &mut start => return started.map(|()| StartOutcome::Started),
-            () = end_stuck_create(id, || self.is_hanging(&suspect)) => {}
+            () = end_stuck_create(id, on_sighting) => {}
         }
 
         // The other replicas would hang too, one after another.
@@ -212,5 +221,6 @@ fn suspect(model: &PodModel, spec: &ContainerSpec) -> Suspect {
 /// Ends the start of a container that an earlier process has created, if that start hangs. The pod's worker
 /// replaces the container in any case.
 pub(in crate::runtime) async fn end_left_start(id: String, stop: CancellationToken) {
-    stop.run_until_cancelled(timeout(LEFT_START_TIME, end_stuck_create(&id, || false))).await;
+    stop.run_until_cancelled(timeout(LEFT_START_TIME, end_stuck_create(&id, || CREATE_TIME_MAX)))
+        .await;
 }

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::pool::Load;
 use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::reconcile::Object;
@@ -59,6 +61,8 @@ struct Shim {
     given: u32,
     /// containerd has no lock for a group, so two first containers could replace each other's socket.
     first_start: Arc<tokio::sync::Mutex<()>>,
+    /// When a slow start was last seen to hold its lock.
+    locked_at: Option<Instant>,
 }
 
 /// A container of all pods of one controller.
@@ -155,6 +159,15 @@ impl Seats {
 
         let open = loads.into_iter().filter(|(group, _)| !closed.contains(group));
         open.map(|(group, load)| (group.to_owned(), load)).unzip()
+    }
+
+    pub fn note_locked(&mut self, group: &str) {
+        self.shims.entry(group.to_owned()).or_default().locked_at = Some(Instant::now());
+    }
+
+    /// Returns when a slow start was last seen to hold the lock of a pod's shim.
+    pub fn locked_at(&self, uid: &str) -> Option<Instant> {
+        self.shims.get(&self.pods.get(uid)?.group)?.locked_at
     }
 
     /// Returns the lock that the start of a sandbox needs, unless the shim is known to run.

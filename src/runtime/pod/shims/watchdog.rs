@@ -16,7 +16,7 @@ use crate::stdx::tasks::blocking::spawn_blocking;
 /// How long runc may take. It normally needs a tenth of a second.
 pub(super) const CREATE_TIME_MAX: Duration = Duration::from_millis(1500);
 /// Most starts have ended before the first search.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The kernel shortens a process's name to 15 bytes.
 const SHIM_NAME: &str = "containerd-shim";
 
@@ -33,9 +33,9 @@ struct Create {
     children: Vec<Pid>,
 }
 
-/// Returns once it has killed the runtime that creates the container `id`, and never otherwise. The runtime
-/// gets [`CREATE_TIME_MAX`], or no time if `is_known_to_hang`.
-pub(super) async fn end_stuck_create(id: &str, is_known_to_hang: impl Fn() -> bool) {
+/// Returns once it has killed the runtime that creates the container `id`, and never otherwise.
+/// `on_sighting` is called whenever that runtime is found, and returns how long it may take.
+pub(super) async fn end_stuck_create(id: &str, on_sighting: impl Fn() -> Duration) {
     let mut first_seen = None;
     loop {
         sleep(SEARCH_INTERVAL).await;
@@ -44,7 +44,7 @@ pub(super) async fn end_stuck_create(id: &str, is_known_to_hang: impl Fn() -> bo
 
         // A start that only waits for the lock has no runtime yet, so it is never blamed.
         let age = first_seen.get_or_insert_with(Instant::now).elapsed();
-        if age < CREATE_TIME_MAX && !is_known_to_hang() {
+        if age < on_sighting() {
             continue;
         }
 
