@@ -4,7 +4,8 @@
 //! The rules and limits are those of client-go's `tools/record/events_cache.go`, except that each reason
 //! has its own rate limit, and that an Event is forgotten once it has expired in the store.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -192,21 +193,54 @@ async fn create_or_patch_event(client: &SharedClient, write: EventWrite) {
     }
 }
 
-/// The aggregation key: involved object, type and reason.
-type SimilarKey = (String, String, String);
+/// Stands for the texts that identify an Event, an involved object or a message.
+///
+/// The caches hold no texts, because their entries outlive the pods that they are about by an hour. Each
+/// small string would keep one of the allocator's pages in use, long after the rest of that page was freed.
+/// The hash has a random key, so nobody can choose texts that collide.
+type Digest = u64;
 
+#[derive(Clone, Copy)]
 struct SimilarEvents {
-    messages: BTreeSet<String>,
+    /// The latest distinct messages, newest first.
+    messages: [Digest; SIMILAR_EVENTS_MAX - 1],
+    len: usize,
     last: Timestamp,
 }
 
+impl SimilarEvents {
+    fn new(now: Timestamp) -> Self {
+        Self { messages: Default::default(), len: 0, last: now }
+    }
+
+    /// Tracks a message, and returns whether there are enough distinct ones to aggregate the Events.
+    fn should_aggregate(&mut self, message: Digest, now: Timestamp) -> bool {
+        if now.duration_since(self.last) > SIMILAR_WINDOW {
+            self.len = 0;
+        }
+        self.last = now;
+        if self.messages[..self.len].contains(&message) {
+            return false;
+        }
+
+        let is_full = self.len == self.messages.len();
+        self.messages.rotate_right(1);
+        self.messages[0] = message;
+        self.len += usize::from(!is_full);
+        is_full
+    }
+}
+
+#[derive(Clone, Copy)]
 struct RecordedEvent {
-    name: String,
+    /// The end of the Event's name, which follows the name of the involved object.
+    name_timestamp: i128,
     count: i32,
     first: Timestamp,
     last: Timestamp,
 }
 
+#[derive(Clone, Copy)]
 struct TokenBucket {
     tokens: f64,
     last: Timestamp,
@@ -217,9 +251,13 @@ struct Correlator {
     /// The last timestamp used in an Event name, in nanoseconds. It strictly increases, so names are
     /// unique.
     name_timestamp: i128,
-    similar: LruMap<SimilarKey, SimilarEvents>,
-    recorded: LruMap<(SimilarKey, String), RecordedEvent>,
-    buckets: LruMap<String, TokenBucket>,
+    digests: RandomState,
+    /// By involved object, type and reason.
+    similar: LruMap<SimilarEvents>,
+    /// By those, the container and the message.
+    recorded: LruMap<RecordedEvent>,
+    /// By involved object, container and reason.
+    buckets: LruMap<TokenBucket>,
 }
 
 impl Correlator {
@@ -227,6 +265,7 @@ impl Correlator {
         Self {
             source,
             name_timestamp: 0,
+            digests: RandomState::new(),
             similar: LruMap::default(),
             recorded: LruMap::default(),
             buckets: LruMap::default(),
@@ -259,35 +298,30 @@ impl Correlator {
     }
 
     fn observe(&mut self, pending: PendingEvent, now: Timestamp) -> Option<EventWrite> {
-        let object_key = involved_object_key(&pending.regarding);
-        let similar_key: SimilarKey =
-            (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
+        let ObjectReference { api_version, kind, namespace, name, uid, .. } = &pending.regarding;
+        let object = self.digests.hash_one((api_version, kind, namespace, name, uid));
+        let path = pending.regarding.field_path.as_deref().unwrap_or("");
 
         // Rate-limit per container and reason, so that frequent Events cannot starve a rare warning.
-        let path = pending.regarding.field_path.as_deref().unwrap_or("");
-        let bucket = format!("{object_key}\0{path}\0{}", pending.reason);
+        let bucket = self.digests.hash_one((object, path, &pending.reason));
 
-        let combined = self.should_aggregate(&similar_key, &pending.message, now);
-        let (message, detail) = if combined {
-            (format!("(combined from similar events): {}", pending.message), String::new())
+        let similar_key = self.digests.hash_one((object, pending.kind.as_str(), &pending.reason));
+        let similar = self.similar.entry(similar_key, || SimilarEvents::new(now));
+        let detail = self.digests.hash_one(&pending.message);
+        let (message, key) = if similar.should_aggregate(detail, now) {
+            (format!("(combined from similar events): {}", pending.message), similar_key)
         } else {
-            (pending.message.clone(), format!("{path}\0{}", pending.message))
+            (pending.message, self.digests.hash_one((similar_key, path, detail)))
         };
 
         self.name_timestamp = now.as_nanosecond().max(self.name_timestamp + 1);
-        let name = format!(
-            "{}.{:x}",
-            pending.regarding.name.as_deref().unwrap_or(""),
-            self.name_timestamp
-        );
-
-        let create = || RecordedEvent { name, count: 0, first: now, last: now };
-        let recorded = self.recorded.entry((similar_key, detail), create);
+        let name_timestamp = self.name_timestamp;
+        let create = || RecordedEvent { name_timestamp, count: 0, first: now, last: now };
+        let recorded = self.recorded.entry(key, create);
         recorded.count = recorded.count.saturating_add(1);
         recorded.last = now;
-        let name = recorded.name.clone();
-        let count = recorded.count;
-        let first = recorded.first;
+        let RecordedEvent { name_timestamp, count, first, .. } = *recorded;
+        let name = format!("{}.{name_timestamp:x}", name.as_deref().unwrap_or(""));
 
         // An event that is over the limit is still counted, so the next write includes it.
         if !self.take_token(bucket, now) {
@@ -315,33 +349,8 @@ impl Correlator {
         Some(EventWrite { event, repeated: count > 1 })
     }
 
-    /// Tracks the distinct messages of similar Events, and returns whether there are enough to aggregate
-    /// them.
-    fn should_aggregate(
-        &mut self,
-        similar_key: &SimilarKey,
-        message: &str,
-        now: Timestamp,
-    ) -> bool {
-        let create = || SimilarEvents { messages: BTreeSet::new(), last: now };
-        let similar = self.similar.entry(similar_key.clone(), create);
-
-        if now.duration_since(similar.last) > SIMILAR_WINDOW {
-            similar.messages.clear();
-        }
-        similar.last = now;
-        similar.messages.insert(message.to_owned());
-
-        if similar.messages.len() < SIMILAR_EVENTS_MAX {
-            return false;
-        }
-        similar.messages.pop_first();
-        true
-    }
-
-    fn take_token(&mut self, object_key: String, now: Timestamp) -> bool {
-        let bucket =
-            self.buckets.entry(object_key, || TokenBucket { tokens: BURST_EVENTS, last: now });
+    fn take_token(&mut self, key: Digest, now: Timestamp) -> bool {
+        let bucket = self.buckets.entry(key, || TokenBucket { tokens: BURST_EVENTS, last: now });
 
         let waited = now.duration_since(bucket.last).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + waited / REFILL_SECONDS).min(BURST_EVENTS);
@@ -355,31 +364,21 @@ impl Correlator {
     }
 }
 
-fn involved_object_key(reference: &ObjectReference) -> String {
-    let parts = [
-        &reference.kind,
-        &reference.namespace,
-        &reference.name,
-        &reference.uid,
-        &reference.api_version,
-    ];
-    parts.map(|part| part.as_deref().unwrap_or("")).join("\0")
-}
-
 /// An approximate LRU map with two generations: when the new one is full, the old one is dropped.
-struct LruMap<K, V> {
-    new: HashMap<K, V>,
-    old: HashMap<K, V>,
+/// Its values are `Copy`, so they own no allocations (see [`Digest`]).
+struct LruMap<V> {
+    new: HashMap<Digest, V>,
+    old: HashMap<Digest, V>,
 }
 
-impl<K, V> Default for LruMap<K, V> {
+impl<V> Default for LruMap<V> {
     fn default() -> Self {
         Self { new: HashMap::new(), old: HashMap::new() }
     }
 }
 
-impl<K: std::hash::Hash + Eq + Clone, V> LruMap<K, V> {
-    fn entry(&mut self, key: K, create: impl FnOnce() -> V) -> &mut V {
+impl<V: Copy> LruMap<V> {
+    fn entry(&mut self, key: Digest, create: impl FnOnce() -> V) -> &mut V {
         if self.new.len() >= CACHE_KEYS_MAX / 2 && !self.new.contains_key(&key) {
             self.old = std::mem::take(&mut self.new);
         }
@@ -481,6 +480,29 @@ mod tests {
         let later = now + SignedDuration::from_secs(300);
         assert!(correlator.observe(pending_event("more"), later).is_some());
         assert!(correlator.observe(pending_event("more"), later).is_none());
+    }
+
+    #[test]
+    fn events_that_differ_in_any_part_are_counted_apart() {
+        let changes: [fn(&mut PendingEvent); 7] = [
+            |_| {},
+            |event| event.kind = EventType::Normal,
+            |event| event.reason.push('x'),
+            |event| event.message.push('x'),
+            |event| event.regarding.uid = non_empty("new"),
+            |event| event.regarding.namespace = non_empty("other"),
+            |event| event.regarding.field_path = non_empty("spec.containers{web}"),
+        ];
+
+        let mut correlator = correlator();
+        for count in 1..=2 {
+            for change in changes {
+                let mut event = pending_event("again");
+                change(&mut event);
+                let write = correlator.observe(event, Timestamp::UNIX_EPOCH).unwrap();
+                assert_eq!(write.event.count, Some(count));
+            }
+        }
     }
 
     #[test]
