@@ -11,7 +11,7 @@ use super::Feed;
 use crate::api::watches::bookmarks::{CHECK_INTERVAL, is_leaving_history};
 use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
 use crate::client::node_feed::records;
-use crate::stdx::limits::WATCH_BOOKMARK_INTERVAL;
+use crate::stdx::limits::{HISTORY_AGE_MAX, WATCH_BOOKMARK_INTERVAL};
 use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::store::{Event, EventKind, Keyspace};
 
@@ -21,11 +21,18 @@ const LOG_FRAMES_MAX: usize = 4096;
 /// More batches would reach the nodes a little sooner, but compress worse.
 const BATCHES_PER_INTERVAL: u32 = 4;
 
-/// The frames of all changes after `start`, each with its revision.
+struct Frame {
+    /// The revision up to which the frame has all changes.
+    end: u64,
+    added: Instant,
+    bytes: Bytes,
+}
+
+/// The frames of all changes after `start`.
 #[derive(Default)]
 pub(super) struct FrameLog {
     start: u64,
-    frames: VecDeque<(u64, Bytes)>,
+    frames: VecDeque<Frame>,
     bytes: usize,
 }
 
@@ -37,34 +44,46 @@ impl FrameLog {
     /// Returns the first frame after `revision`, joined with the next ones that fit into `bytes_max`, and the
     /// revision of the last.
     pub(super) fn frames_after(&self, revision: u64, bytes_max: usize) -> Option<(u64, Bytes)> {
-        let first = self.frames.partition_point(|(end, _)| *end <= revision);
-        let (mut end, frame) = self.frames.get(first).map(|(end, frame)| (*end, frame))?;
+        let first = self.frames.partition_point(|frame| frame.end <= revision);
+        let (mut end, frame) = self.frames.get(first).map(|frame| (frame.end, &frame.bytes))?;
 
         let mut joined = vec![&frame[..]];
         let mut bytes = frame.len();
-        for (next_end, next) in self.frames.range(first + 1..) {
-            bytes += next.len();
+        for next in self.frames.range(first + 1..) {
+            bytes += next.bytes.len();
             if bytes > bytes_max {
                 break;
             }
-            joined.push(&next[..]);
-            end = *next_end;
+            joined.push(&next.bytes[..]);
+            end = next.end;
         }
 
         Some((end, if joined.len() == 1 { frame.clone() } else { joined.concat().into() }))
     }
 
     fn end(&self) -> u64 {
-        self.frames.back().map_or(self.start, |(end, _)| *end)
+        self.frames.back().map_or(self.start, |frame| frame.end)
     }
 
-    fn push(&mut self, revision: u64, frame: Bytes) {
-        self.bytes += frame.len();
-        self.frames.push_back((revision, frame));
-        while self.bytes > LOG_BYTES_MAX || self.frames.len() > LOG_FRAMES_MAX {
-            let Some((end, oldest)) = self.frames.pop_front() else { break };
-            self.start = end;
-            self.bytes -= oldest.len();
+    fn push(&mut self, end: u64, bytes: Bytes) {
+        self.bytes += bytes.len();
+        self.frames.push_back(Frame { end, added: Instant::now(), bytes });
+        self.trim();
+    }
+
+    /// Drops the frames beyond the limits, and those that are older than any other watch can resume from.
+    ///
+    /// The frames of a large rollout are small, but each lies on another of the allocator's pages, among the
+    /// pods of its time. They would keep all those pages in use after the pods are gone.
+    fn trim(&mut self) {
+        while let Some(oldest) = self.frames.front()
+            && (self.bytes > LOG_BYTES_MAX
+                || self.frames.len() > LOG_FRAMES_MAX
+                || oldest.added.elapsed() >= HISTORY_AGE_MAX)
+        {
+            self.start = oldest.end;
+            self.bytes -= oldest.bytes.len();
+            self.frames.pop_front();
         }
     }
 }
@@ -87,6 +106,11 @@ impl Feed {
                 Err(_) => Vec::new(),
             };
             self.drop_unused_snapshot();
+            self.log.send_if_modified(|log| {
+                log.trim();
+                // The watches have nothing new to send.
+                false
+            });
 
             let mut events = Vec::new();
             while !batch.is_empty() {
@@ -181,5 +205,24 @@ mod tests {
         }
         assert_eq!(log.frames_after(10, 4), Some((30, "bbcc".into())));
         assert_eq!(log.frames_after(0, 9), Some((40, "abbccd".into())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frames_expire_and_a_node_that_has_them_continues() {
+        let mut log = FrameLog::default();
+        log.push(10, "old".into());
+        tokio::time::advance(HISTORY_AGE_MAX / 2).await;
+        log.push(20, "new".into());
+        assert_eq!(log.frames_after(0, 100), Some((20, "oldnew".into())));
+
+        tokio::time::advance(HISTORY_AGE_MAX / 2).await;
+        log.trim();
+        assert!(log.has_dropped_changes_after(9) && !log.has_dropped_changes_after(10));
+        assert_eq!(log.frames_after(10, 100), Some((20, "new".into())));
+
+        tokio::time::advance(HISTORY_AGE_MAX / 2).await;
+        log.trim();
+        assert_eq!((log.frames.len(), log.bytes, log.end()), (0, 0, 20));
+        assert!(!log.has_dropped_changes_after(20));
     }
 }
