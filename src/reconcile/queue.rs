@@ -191,6 +191,14 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.inner.wake.notify_one();
     }
 
+    /// Cancels [`Self::add_after`] for a key.
+    pub(crate) fn cancel_delay(&self, key: &K) {
+        let mut state = self.inner.state.lock();
+        if let Some((key, at)) = state.due.remove_entry(key) {
+            state.delayed.remove(&(at, key));
+        }
+    }
+
     /// Counts a failure and requeues the key with backoff. Returns the delay.
     pub(crate) fn retry(&self, key: K) -> Duration {
         let failures = {
@@ -351,6 +359,18 @@ mod tests {
         assert!(early.is_err(), "a is still being processed");
         queue.done(&"a");
         assert_eq!(queue.next().await, "a");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_delay_gives_way_to_a_later_one() {
+        let queue = Queue::new();
+        let start = Instant::now();
+        queue.add_after("a", Duration::from_secs(3));
+        queue.cancel_delay(&"a");
+        queue.add_after("a", Duration::from_secs(9));
+
+        assert_eq!(queue.next().await, "a");
+        assert_eq!(start.elapsed().as_secs(), 9);
     }
 
     #[tokio::test(start_paused = true)]

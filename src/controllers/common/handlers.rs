@@ -12,9 +12,13 @@ const SMALL_OWNER_PODS_MAX: usize = 100;
 pub fn enqueue_self<T: Object>(objects: &Informer<T>, queue: &Queue<ObjectKey>) -> Subscription {
     let queue = queue.clone();
     objects.subscribe(move |event| {
-        if let Some(object) = event.newest() {
-            queue.add(object.key());
+        let Some(object) = event.newest() else { return };
+
+        // A deleted Deployment would otherwise stay in the queue until its progress deadline.
+        if event.new.is_none() {
+            queue.cancel_delay(&object.key());
         }
+        queue.add(object.key());
     })
 }
 

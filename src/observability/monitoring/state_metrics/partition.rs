@@ -52,6 +52,7 @@ impl Partition {
         let mut parts = vec![vec![Vec::new(); kinds.len()]; sizes.len()];
         let mut open = 0;
         self.placements.clear();
+        self.placements.shrink_to(chosen.len());
         for Chosen { kind, position, key, part, series, version } in chosen {
             let part = part.unwrap_or_else(|| {
                 while sizes.get(open).is_some_and(|size| *size >= PART_SERIES) {
