@@ -14,11 +14,14 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// - `narenas_ratio` gives each core one arena instead of four, because arenas do not share memory.
 /// - `oversize_threshold` removes the separate arena for allocations from 8 MiB.
 /// - `lg_extent_max_active_fit` lets a small allocation take a part of a much larger freed block.
+///
+/// `slab_sizes` puts allocations of up to 640 bytes into groups of one page instead of up to seven. jemalloc
+/// can return a group only when all of it is free, so one string that outlives its neighbours keeps less.
 // SAFETY: jemalloc reads this symbol as a pointer to a C string.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_SETTINGS: &[u8; 65] =
-    b"narenas_ratio:1,oversize_threshold:0,lg_extent_max_active_fit:63\0";
+static ALLOCATOR_SETTINGS: &[u8; 84] =
+    b"narenas_ratio:1,oversize_threshold:0,lg_extent_max_active_fit:63,slab_sizes:1-640:1\0";
 
 fn main() {
     // The scripts set this. For other builds, `build.rs` asks git.
