@@ -534,7 +534,7 @@ impl Node {
             committed.push(to_committed_entry(entry, members));
         }
 
-        self.raw.mut_store().trim_cache(last);
+        self.raw.mut_store().trim_cache(last, self.shared.sole_member.load(Ordering::SeqCst));
         self.apply(committed)
     }
 

@@ -438,10 +438,12 @@ impl LogStore {
         self.disk.add_log_row(batch, HARD_STATE_KEY, &encode(&self.hard_state));
     }
 
-    /// Evicts log entries up to index `committed` while the entry cache exceeds its size limit.
-    pub(super) fn trim_cache(&mut self, committed: u64) {
-        while self.cache_bytes > CACHE_BYTES_MAX
-            && self.cache.front().is_some_and(|entry| entry.index <= committed)
+    /// Evicts log entries up to index `committed` while the entry cache exceeds its size limit. The only
+    /// member of a cluster sends entries to nobody, so it keeps just the last of those, for its term.
+    pub(super) fn trim_cache(&mut self, committed: u64, is_sole_member: bool) {
+        while let Some(oldest) = self.cache.front().map(|entry| entry.index)
+            && ((self.cache_bytes > CACHE_BYTES_MAX && oldest <= committed)
+                || (is_sole_member && oldest < committed))
         {
             let removed = self.cache.pop_front();
             self.cache_bytes -= removed.map_or(0, |entry| entry.data.len());
