@@ -126,6 +126,11 @@ pub(crate) fn items(array: &[u8]) -> impl Iterator<Item = &[u8]> {
     Values::after(b"[", array)
 }
 
+/// Iterates over the text of each of several objects that follow each other.
+pub(crate) fn sequence(objects: &[u8]) -> impl Iterator<Item = &[u8]> {
+    Values { rest: objects, deepest: 0 }
+}
+
 /// Returns the text of an object's member, unless it is missing or null.
 pub(crate) fn member<'a>(object: &'a [u8], key: &str) -> Option<&'a [u8]> {
     let (_, value) = members(object).find(|(name, _)| *name == key.as_bytes())?;

@@ -139,8 +139,9 @@ impl Files {
         Ok(segments)
     }
 
-    /// Passes a segment's records to `each`. Returns `None` if it could not be read to its end.
-    pub(super) fn read(&self, segment: &Segment, each: &mut dyn FnMut(Record)) -> Option<()> {
+    /// Passes the encoded records of each frame to `each`. Returns `None` if the segment could not be read to
+    /// its end.
+    pub(super) fn read(&self, segment: &Segment, each: &mut dyn FnMut(&[u8])) -> Option<()> {
         segment.path.extension().filter(|format| *format == FORMAT)?;
         let bytes = fs::read(&segment.path).ok()?;
         let (salt, mut rest) = bytes.split_first_chunk::<SALT_BYTES>()?;
@@ -151,8 +152,7 @@ impl Files {
             let (length, frames) = rest.split_first_chunk::<4>()?;
             let (sealed, later) = frames.split_at_checked(u32::from_le_bytes(*length) as usize)?;
 
-            let records = key.open(offset as u64, &[], sealed)?;
-            Record::decode_all(&records).for_each(&mut *each);
+            each(&key.open(offset as u64, &[], sealed)?);
             rest = later;
         }
         Some(())
@@ -180,7 +180,7 @@ impl Files {
             && (total > TOTAL_BYTES_MAX || size(largest) > AUTHOR_BYTES_MAX)
         {
             let oldest = largest.remove(0);
-            self.read(&oldest, evicted);
+            self.read(&oldest, &mut |records| Record::decode_all(records).for_each(&mut *evicted));
             fs::remove_file(&oldest.path)?;
             total -= oldest.bytes;
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
@@ -25,7 +26,7 @@ use crate::api::storage;
 use crate::client::User;
 use crate::interfaces::service::Namespaces;
 use crate::object::changes::{Change, ChangeList, Difference};
-use crate::object::{Gvr, time};
+use crate::object::{Gvr, Value, raw_json, time};
 use crate::stdx::budget::{MIB, Pool, Resource, Tenant, is_abandoned};
 use crate::stdx::sort::StableSort;
 
@@ -63,6 +64,42 @@ impl Query {
             namespace == ANY_NAMESPACE || (is_selected && self.gap_namespaces.contains(namespace))
         });
         has_namespace && gap.from <= self.until && gap.until >= self.since
+    }
+}
+
+/// Skips the records that a query cannot select, without decoding them. The dashboard's first page makes a
+/// query for each application, and each query reads the whole history.
+pub(super) struct Sieve {
+    /// A record can match only if its JSON contains one of these texts.
+    texts: Vec<Finder<'static>>,
+}
+
+impl Sieve {
+    /// Takes the fields of a [`Query`].
+    pub(super) fn new(namespace: &str, objects: &[String]) -> Self {
+        let quoted = |text: &str| Value::from(text).to_string();
+        let names: Option<Vec<String>> =
+            objects.iter().map(|pattern| Some(quoted(pattern.split_once('/')?.1))).collect();
+
+        let mut texts = match names {
+            Some(names) if !names.is_empty() => names,
+            _ if !namespace.is_empty() => vec![quoted(namespace)],
+            // Every record contains the empty text.
+            _ => vec![String::new()],
+        };
+        texts.push(quoted("gap"));
+        Self { texts: texts.iter().map(|text| Finder::new(text).into_owned()).collect() }
+    }
+
+    /// Decodes those of a frame's records that may match.
+    pub(super) fn decode(&self, records: &[u8]) -> Vec<Record> {
+        let may_match = |json: &[u8]| self.texts.iter().any(|text| text.find(json).is_some());
+        if !may_match(records) {
+            return Vec::new();
+        }
+
+        let candidates = raw_json::sequence(records).filter(|record| may_match(record));
+        candidates.flat_map(Record::decode_all).collect()
     }
 }
 
@@ -127,6 +164,7 @@ pub(super) fn search(history: &History, files: &Files, mut query: Query) -> io::
         search.add(Record::Gap(gap));
     }
 
+    let sieve = Sieve::new(&query.namespace, &query.objects);
     let mut unreadable = None;
     for segment in files.segments()?.iter().rev() {
         let oldest = search.list.items.last().filter(|_| search.list.truncated);
@@ -134,7 +172,10 @@ pub(super) fn search(history: &History, files: &Files, mut query: Query) -> io::
             break;
         }
 
-        if files.read(segment, &mut |record| search.add(record)).is_none() {
+        let mut add = |records: &[u8]| {
+            sieve.decode(records).into_iter().for_each(|record| search.add(record));
+        };
+        if files.read(segment, &mut add).is_none() {
             unreadable.get_or_insert(segment.modified);
         }
         keep_newest(&mut search.list, query.limit);

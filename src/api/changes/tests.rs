@@ -7,7 +7,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::files::{Files, RETENTION};
-use super::queue::{Batch, Queue, Record, author_of};
+use super::queue::{Batch, Gap, Queue, Record, author_of};
+use super::search::Sieve;
 use crate::object::changes::Change;
 use crate::stdx::budget::MIB;
 
@@ -19,13 +20,16 @@ fn batch(user: &str, name: &str) -> Batch {
 fn names(files: &Files) -> Vec<String> {
     let mut names = Vec::new();
     for segment in files.segments().unwrap() {
-        files.read(&segment, &mut |record| {
-            if let Record::Change(change) = record {
-                names.push(change.name);
-            }
-        });
+        files.read(&segment, &mut |records| names.extend(Record::decode_all(records).map(name_of)));
     }
     names
+}
+
+fn name_of(record: Record) -> String {
+    match record {
+        Record::Change(change) => change.name,
+        Record::Gap(_) => "a gap".to_owned(),
+    }
 }
 
 fn second(number: i64) -> Timestamp {
@@ -82,7 +86,7 @@ fn files_are_private_and_a_torn_tail_loses_one_frame() {
 
     fs::write(&segment.path, &bytes[..bytes.len() - 1]).unwrap();
     files.append(&batch("alice", "later"), second(2)).unwrap();
-    assert!(files.read(&segment, &mut drop).is_none());
+    assert!(files.read(&segment, &mut |_| {}).is_none());
 
     let mut found = names(&Files::new(directory.path().to_owned()));
     found.sort_unstable();
@@ -109,4 +113,25 @@ fn large_differences_use_up_only_the_share_of_their_namespace() {
     let counts = [0, 998, 999].map(|position| list.items[position].differences.len());
     assert_eq!(counts, [1, 0, 1]);
     assert!(list.items[998].note.is_some() && !list.truncated);
+}
+
+#[test]
+fn a_search_decodes_only_gaps_and_the_changes_that_it_may_select() {
+    let mut records = Vec::new();
+    for (namespace, name) in [("shop", "web"), ("shop", "web-2"), ("blog", "a\"}"), ("", "shop")] {
+        let change = Change { namespace: namespace.into(), name: name.into(), ..Change::default() };
+        records.extend(Record::Change(change).encode());
+    }
+    records.extend(Record::Gap(Gap::default()).encode());
+
+    let decoded = |namespace: &str, objects: &[&str]| {
+        let objects = Vec::from_iter(objects.iter().map(ToString::to_string));
+        let found = Sieve::new(namespace, &objects).decode(&records);
+        Vec::from_iter(found.into_iter().map(name_of)).join(", ")
+    };
+    assert_eq!(decoded("", &[]), "web, web-2, a\"}, shop, a gap");
+    assert_eq!(decoded("shop", &[]), "web, web-2, shop, a gap");
+    assert_eq!(decoded("shop", &["Pod/web", "Service"]), "web, web-2, shop, a gap");
+    assert_eq!(decoded("", &["Deployment.apps/web", "Role/a\"}"]), "web, a\"}, a gap");
+    assert_eq!(decoded("shop", &["Pod/other"]), "a gap");
 }
