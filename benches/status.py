@@ -1,4 +1,4 @@
-"""Measures how long `ctl status` takes in a large cluster.
+"""Measures how long `ctl status` and the dashboard's first page take in a large cluster.
 
 Run it with `scripts/bench status`. See README.md for the method.
 """
@@ -9,8 +9,12 @@ import os
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
 
 from apiserver import Server, start_clusterd
 from dns import print_result
@@ -24,6 +28,11 @@ REPLICAS = 10
 PODS_PER_NODE = 100
 ROUNDS = 9
 START = "2020-01-01T00:00:00Z"
+# These two are as in embedded/dashboard/src/pages/applications.
+CARDS_SHOWN = 24
+TRAFFIC = "sum by (kind, namespace, name, host, path, code) (rate(clusterd_ingress_requests_total[5m])) > 0"
+# The requests that a browser has in flight with HTTP/1.1.
+BROWSER_CONNECTIONS = 6
 
 
 def add_application(server: Server, index: int) -> None:
@@ -101,31 +110,46 @@ def set_readiness(server: Server, pods: list[str], *, is_ready: bool) -> None:
     wait_until("the server is idle", lambda: is_idle(server))
 
 
-def measure(server: Server, executable: str, crashing: int) -> None:
-    """Times the command, and checks that it finds the crashes."""
-    command = [
-        executable,
-        "ctl",
-        f"--kubeconfig={server.kubeconfig}",
-        "status",
-        "-o",
-        "json",
-    ]
-    times = []
+def run_status(server: Server, executable: str) -> Any:
+    """Runs `ctl status`, and returns its report."""
+    command = [executable, "ctl", f"--kubeconfig={server.kubeconfig}", "status", "-o", "json"]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)
 
+
+def load_first_page(server: Server) -> Any:
+    """Makes the requests for the dashboard's first page, in a browser's order. Returns its report."""
+    with ThreadPoolExecutor(BROWSER_CONNECTIONS) as pool:
+
+        def get(*paths: str) -> list[bytes]:
+            return list(pool.map(server.request, paths))
+
+        get("/ui/")
+        get("/ui/app.js", "/ui/app.css")
+        get("/api", "/apis")
+        answers = get("/clusterd/v1/diagnosis/status?applications=true", NAMESPACES)
+        report = json.loads(answers[0])
+
+        # The cards show their workloads, their traffic and who deployed them.
+        traffic = "/clusterd/v1/prometheus/api/v1/query?" + urlencode({"query": TRAFFIC})
+        get("/apis/apps/v1/deployments?limit=1000", traffic)
+        history = "/clusterd/v1/changes?namespace={namespace}&object=Deployment.apps/{name}&limit=50"
+        get(*map(history.format_map, report["applications"][:CARDS_SHOWN]))
+    return report
+
+
+def measure(name: str, get_report: Callable[[], Any], crashing: int) -> None:
+    """Times a way to get the report, and checks that it finds the crashes."""
+    times = []
     for _ in range(ROUNDS):
         start = time.monotonic()
-        result = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+        report = get_report()
         times.append(1000 * (time.monotonic() - start))
 
-        reasons = {
-            finding["reason"] for finding in json.loads(result.stdout)["findings"]
-        }
+        reasons = {finding["reason"] for finding in report["findings"]}
         if ("ContainerExits" in reasons) != (crashing > 0):
             raise RuntimeError(f"{crashing} pods crash, but the findings are {reasons}")
 
-    print_figure(f"With {crashing:,} crashing pods", "ms", *times)
-    print_result("MB resident afterwards", [server.megabytes("VmRSS")], 0)
+    print_figure(f"{name} with {crashing:,} crashing pods", "ms", *times)
 
 
 def main() -> None:
@@ -152,7 +176,9 @@ def main() -> None:
 
         for crashing in (0, len(pods) // 10, len(pods)):
             set_readiness(server, pods[:crashing], is_ready=False)
-            measure(server, options.executable, crashing)
+            measure("`ctl status`", lambda: run_status(server, options.executable), crashing)
+            measure("The dashboard's first page", lambda: load_first_page(server), crashing)
+            print_result("MB resident afterwards", [server.megabytes("VmRSS")], 0)
 
     print(f"load average: {os.getloadavg()[0]:.2f}")
 
