@@ -118,7 +118,8 @@ async fn an_unchanged_deployment_writes_only_its_status_but_undoes_an_edit() {
     // One pass starts the preparation, and the next one ends the deployment.
     stack.world.server.take_log();
     stack.request("again".to_owned(), |stack| stack.spec = again("second"));
-    stack.run_for(2, 0.0).await;
+    stack.step(0.0).await;
+    stack.step(0.0).await;
     let status = stack.status();
     assert_eq!(status.deployment.unwrap().outcome, Outcome::Succeeded);
     assert_eq!((status.history.len(), &status.history[0].record), (1, &record));
@@ -131,7 +132,9 @@ async fn an_unchanged_deployment_writes_only_its_status_but_undoes_an_edit() {
     let mut web = stack.world.all(DEPLOYMENT).remove(1);
     web["spec"]["template"]["spec"]["containers"][0]["args"][2] = json!("edited");
     stack.world.server.put(&DEPLOYMENT.gvr(), web);
-    stack.run_for(SETTLE_SECONDS, 0.0).await;
+    for _ in 0..SETTLE_SECONDS {
+        stack.step(0.0).await;
+    }
     assert_eq!(stack.submit(again("third")).await, ["start web edited", "start web 1"]);
     tasks.shutdown().await;
 }
