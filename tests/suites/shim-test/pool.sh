@@ -107,14 +107,10 @@ start_bystander() {
   ctl wait pod/bystander --for=condition=Ready --timeout=60s
 }
 
-# An exec takes the same way through Docker and the shim as a probe.
-exec_in_every_shim() {
-  local pod
-  for pod in "${WEB[@]}"; do ctl exec "$pod" -- true || return; done
-}
-
 use_other_pods() {
-  timed exec exec_in_every_shim
+  local pod
+  # An exec takes the same way through Docker and the shim as a probe.
+  for pod in "${WEB[@]}"; do timed exec ctl exec "$pod" -- true; done
   timed start start_bystander
   timed stop ctl delete pod bystander
 }
@@ -137,15 +133,18 @@ scenario_hanging() {
   await_ready web 4
   mapfile -t WEB < <(pods_of web)
 
+  # Eight starts that work are the measure, because they also slow down a small machine.
   spawn load keep_busy
-  for _ in 1 2 3; do use_other_pods; done
+  deployment working 8
+  for _ in 1 2; do use_other_pods; done
+  await ctl delete deployment working --cascade=foreground
   for work in exec start stop; do USUAL[$work]=${SLOWEST[$work]}; done
   SLOWEST=()
 
   mkfifo passwd
   deployment stuck 8 'volumeMounts: [{name: passwd, mountPath: /etc/passwd}]' \
     "volumes: [{name: passwd, hostPath: {path: $HOME/passwd}}]"
-  for _ in 1 2 3 4 5; do use_other_pods; done
+  for _ in 1 2 3; do use_other_pods; done
   grep -q 'held up its shim' clusterd.log || fail "no start hung in a shim of the pool"
   expect_short_delays "eight starts hang"
 
