@@ -17,7 +17,6 @@ use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::pod::joined::{self, JOINED_LABEL};
-use crate::runtime::pod::shims;
 use crate::runtime::worker::{Event, Mailbox, Worker};
 use crate::runtime::{SharedKubelet, labels, static_pods};
 use crate::stdx::sort::StableSort;
@@ -95,12 +94,20 @@ impl SyncLoop {
         self.kubelet.tasks.spawn_once("stranded pods", stop);
     }
 
+    /// Watches the start that an earlier process may have begun for a container.
+    fn watch_left_start(&self, left: Container) {
+        let kubelet = self.kubelet.clone();
+        self.kubelet.tasks.spawn_once("left start", async move {
+            let stop = kubelet.tasks.stop_token();
+            stop.run_until_cancelled(kubelet.shims.end_left_start(&left)).await;
+        });
+    }
+
     fn handle_relist(&mut self, all: Vec<Container>) {
         self.kubelet.shims.observe_list(&all);
         if self.containers.is_none() {
             for left in all.iter().filter(|container| container.state == State::Created) {
-                let watch = shims::end_left_start(left.id.clone(), self.kubelet.tasks.stop_token());
-                self.kubelet.tasks.spawn_once("left start", watch);
+                self.watch_left_start(left.clone());
             }
         }
 

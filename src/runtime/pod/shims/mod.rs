@@ -15,7 +15,7 @@
 
 pub(super) mod network_volumes;
 mod pool;
-pub(super) mod seats;
+pub(in crate::runtime) mod seats;
 mod watchdog;
 
 use std::pin::pin;
@@ -25,7 +25,6 @@ use clap::ValueEnum;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 
 use self::seats::{Seats, Suspect, Workload};
 use self::watchdog::{CREATE_TIME_MAX, SEARCH_INTERVAL, end_stuck_create};
@@ -211,16 +210,20 @@ impl Shims {
         self.seats.lock().hanging.insert(suspect);
         Ok(if start.await.is_ok() { StartOutcome::Started } else { StartOutcome::Stuck })
     }
+
+    /// Ends the start of a container that an earlier process has created, if that start hangs. The pod's
+    /// worker replaces the container in any case.
+    pub async fn end_left_start(&self, left: &Container) {
+        let on_sighting = || {
+            // The replacement must not hang in the pool again.
+            self.seats.lock().note_hanging(&left.labels);
+            CREATE_TIME_MAX
+        };
+        timeout(LEFT_START_TIME, end_stuck_create(&left.id, on_sighting)).await.ok();
+    }
 }
 
 fn suspect(model: &PodModel, spec: &ContainerSpec) -> Suspect {
     let container = spec.labels.get(labels::CONTAINER).cloned().unwrap_or_default();
     Suspect { controller: Workload::of(model).controller, container }
-}
-
-/// Ends the start of a container that an earlier process has created, if that start hangs. The pod's worker
-/// replaces the container in any case.
-pub(in crate::runtime) async fn end_left_start(id: String, stop: CancellationToken) {
-    stop.run_until_cancelled(timeout(LEFT_START_TIME, end_stuck_create(&id, || CREATE_TIME_MAX)))
-        .await;
 }

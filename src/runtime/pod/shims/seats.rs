@@ -161,6 +161,15 @@ impl Seats {
         open.map(|(group, load)| (group.to_owned(), load)).unzip()
     }
 
+    /// Records that the start of the container with these labels hangs, if its pod has a seat.
+    pub fn note_hanging(&mut self, all_labels: &BTreeMap<String, String>) {
+        let label = |name: &str| all_labels.get(name).cloned().unwrap_or_default();
+        let Some(seat) = self.pods.get(&label(labels::POD_UID)) else { return };
+
+        let container = label(labels::CONTAINER);
+        self.hanging.insert(Suspect { controller: seat.workload.controller.clone(), container });
+    }
+
     pub fn note_locked(&mut self, group: &str) {
         self.shims.entry(group.to_owned()).or_default().locked_at = Some(Instant::now());
     }

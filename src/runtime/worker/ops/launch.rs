@@ -7,12 +7,22 @@ use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
 use crate::runtime::engine::{ContainerSpec, EngineError};
 use crate::runtime::pod::shims::StartOutcome;
+use crate::runtime::pod::shims::seats::Workload;
 use crate::runtime::pod::start_error;
 use crate::runtime::worker::setup::remove_container_attempt;
+use crate::runtime::worker::start_limiter::StartPermit;
 use crate::runtime::worker::{StartError, plan};
 use crate::stdx::os::optional_io::or_log;
 
 impl StartContainerOperation {
+    /// The pods of one controller queue one at a time. Another pod would otherwise wait behind all replicas
+    /// of a workload whose starts hang.
+    pub(super) async fn wait_for_permit(&self) -> StartPermit<'_> {
+        let queue = format!("starts of {}", Workload::of(&self.model).controller);
+        let _place = self.kubelet.volumes.acquire_named_lock(&queue).await;
+        self.kubelet.turns.container().await
+    }
+
     /// Creates and starts the container, and returns its id.
     pub(super) async fn create_and_start(
         &self,

@@ -220,7 +220,7 @@ impl StartContainerOperation {
         };
 
         let permit = tokio::select! {
-            permit = self.kubelet.turns.container() => permit,
+            permit = self.wait_for_permit() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let id = permit.run(self.create_and_start(spec)).await?;
