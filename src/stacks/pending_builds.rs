@@ -10,11 +10,29 @@ use tokio::time::{Instant, sleep};
 
 use super::error::{Error, Result};
 use super::scope::Scope;
+use crate::compose::names::label_value;
 use crate::compose::record::Record;
 use crate::model::shared_images::reference::canonical_name;
 use crate::model::stack::images::PUSH_TIME_MAX;
+use crate::model::stack::kind::{Outcome, StackStatus};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Takes the builds off a record's list that a successful revision has run for the same service.
+///
+/// `stack env` and updates repeat an earlier spec. If its build has been removed since, no client pushes it
+/// again, so the deployment must not wait for it.
+pub(super) fn forget_earlier(record: &mut Record, status: &StackStatus) {
+    let Some(spec) = &mut record.spec else { return };
+    let successes = status.history.iter().filter(|earlier| earlier.outcome == Outcome::Succeeded);
+
+    for (service, name) in &spec.builds {
+        let has_run = successes.clone().any(|earlier| earlier.images.contains_key(name));
+        if has_run && status.known_services.contains(&label_value(service)) {
+            spec.pending_builds.remove(name);
+        }
+    }
+}
 
 /// Returns the names of a record's pending builds that the cluster has not stored.
 pub(super) async fn unstored(scope: &Scope, record: &Record) -> Result<Vec<String>> {

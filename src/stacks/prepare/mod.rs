@@ -52,6 +52,7 @@ use super::error::{Refusals, Result};
 use super::history::Acceptance;
 use super::live::Live;
 use super::objects::{DATA, NETWORK, PVC, ROUTES, image};
+use super::pending_builds;
 use super::scope::{Author, Scope};
 use super::together::together;
 use crate::client::ListOptions;
@@ -105,6 +106,7 @@ pub(super) async fn run(
         _ if preparation.is_rollback() => preparation.restore(latest.as_ref()).await?,
         _ => preparation.render(latest.as_ref()).await?,
     };
+    pending_builds::forget_earlier(&mut record, &stack.status);
     preparation.check_separation(&record).await?;
     let mut names = Vec::from_iter(record.services.keys().cloned());
     names.retain(|name| {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::world::NAMESPACE;
 use super::{SETTLE_SECONDS, Simulation};
-use crate::model::shared_images::catalog::bring_back;
+use crate::model::shared_images::catalog::{Catalog, bring_back};
 use crate::model::shared_images::reference::canonical_name;
 use crate::model::shared_images::{ImageId, SharedImage};
 use crate::model::stack::images::{PUSH_TIME_MAX, name_with_id};
@@ -90,5 +90,26 @@ async fn a_deployment_fails_if_its_build_is_never_stored() {
         history.len() == 1 && history[0].message.contains("has not been pushed"),
         "{history:?}"
     );
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_spec_does_not_wait_for_a_build_that_has_been_removed() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    stack.deploy_pending("1");
+    stack.push("1", "1").await;
+    assert_eq!(stack.outcome().await, Outcome::Succeeded);
+
+    let client = stack.world.server.client();
+    let removed = canonical_name(&name("1"));
+    let remove = |catalog: &mut Catalog| {
+        assert!(catalog.remove(NAMESPACE, &removed));
+        Ok(())
+    };
+    Catalog::update(&*client, remove).await.unwrap();
+
+    stack.request("repeat".to_owned(), |stack| stack.spec.request = "again".to_owned());
+    assert_eq!(stack.outcome().await, Outcome::Succeeded);
     tasks.shutdown().await;
 }
