@@ -109,6 +109,9 @@ pub(super) fn plan(facts: Facts<'_>, status: &mut StackStatus, clocks: &mut Cloc
         Stage::Retiring => planner.retire(),
         Stage::Preparing | Stage::Ended => return Vec::new(),
     }
+    if planner.rollout.stage != Stage::Ended {
+        planner.unsettle_unstored();
+    }
 
     let Planner { rollout, clocks, steps, .. } = planner;
     if rollout.stage != stage || steps.iter().any(|step| matches!(step, Step::Deploy { .. })) {
@@ -338,6 +341,20 @@ impl Planner<'_> {
         }
         let is_overdue = self.clocks.has_lasted("builds".to_owned(), PUSH_TIME_MAX);
         is_overdue.then(|| pending_builds::never_stored(name))
+    }
+
+    /// Reports a service as not settled while its build is not stored, so that a later deployment of other
+    /// services does not record that version as a success. The next pass follows the service anew.
+    fn unsettle_unstored(&mut self) {
+        let Facts { record, unstored_builds, .. } = self.facts;
+        for (name, service) in &record.services {
+            if let Some(progress) = self.rollout.services.get_mut(name)
+                && !progress.template.is_empty()
+                && unstored_builds.contains(&service.image)
+            {
+                progress.is_settled = false;
+            }
+        }
     }
 
     /// Deletes what the earlier version alone needs. Every new service has settled by now. No PVC is deleted,
