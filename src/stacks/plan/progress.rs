@@ -27,6 +27,8 @@ const PREVIOUS_RUN_MAX: Duration = Duration::from_secs(50);
 /// An application often crashes until its database is up, so it gets both these restarts and this time.
 const RESTARTS_MAX: u32 = 4;
 const CRASH_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long a pod that was crashing before the deployment has for one more crash and a run that settles.
+const RECOVERY_TIME: Duration = Duration::from_secs(120);
 /// The deadline of a workload that has no `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: u64 = 600;
 /// How long to wait for the automatic rollback of an overdue update. A first deployment is never rolled back.
@@ -179,7 +181,7 @@ impl Planner<'_> {
         let progressing = condition_of(workload, "Progressing");
         let rolls_back = annotation(workload, AUTO_ROLLBACK) == "true"
             && progressing["reason"] != "NewReplicaSetAvailable";
-        let failure = current.iter().find_map(|pod| crash(workload, pod, self.has_settled(pod)));
+        let failure = current.iter().find_map(|pod| crash(workload, pod, self.is_recovering(pod)));
         if let Some(text) = failure.filter(|_text| !rolls_back) {
             return State::new(Phase::Failed, text);
         }
@@ -312,6 +314,21 @@ impl Planner<'_> {
         self.has_run_for(pod, SETTLE_TIME + crashed_after.min(PREVIOUS_RUN_MAX))
     }
 
+    /// Whether a pod's past crashes count for nothing. A pod that is restarted at once is not replaced, and
+    /// keeps its count of restarts, although this deployment may repair its database.
+    fn is_recovering(&mut self, pod: &Pod) -> bool {
+        let has_time = self.is_earlier(pod)
+            && pods::restart_count(pod) >= RESTARTS_MAX
+            && !self.clocks.has_lasted(format!("recovery {}", pod.uid()), RECOVERY_TIME);
+        self.has_settled(pod) || (has_time && !pods::is_backing_off(pod))
+    }
+
+    /// Whether a pod is from before this deployment.
+    fn is_earlier(&self, pod: &Pod) -> bool {
+        let created = pod.metadata.creation_timestamp.as_ref().map(|created| created.0);
+        created < time::parse(&self.rollout.author.time)
+    }
+
     /// The node's clock may be wrong, so it counts only for a pod from before this deployment.
     fn has_run_for(&mut self, pod: &Pod, duration: Duration) -> bool {
         let Facts { now, .. } = self.facts;
@@ -321,12 +338,10 @@ impl Planner<'_> {
             return false;
         };
 
-        let created = pod.metadata.creation_timestamp.as_ref().map(|created| created.0);
-        let is_earlier = created < time::parse(&self.rollout.author.time);
         let reported = Duration::try_from(now.duration_since(started.0)).unwrap_or_default();
 
         let run = format!("run {} {}", pod.uid(), container.restart_count);
-        self.clocks.has_lasted(run, duration) || (is_earlier && reported >= duration)
+        self.clocks.has_lasted(run, duration) || (self.is_earlier(pod) && reported >= duration)
     }
 }
 
@@ -351,7 +366,7 @@ fn readiness(counts: &Counts, current: &[&Pod]) -> Option<String> {
 }
 
 /// Describes a pod that has failed for good, or that keeps crashing.
-fn crash(workload: &Value, pod: &Pod, has_settled: bool) -> Option<String> {
+fn crash(workload: &Value, pod: &Pod, is_recovering: bool) -> Option<String> {
     if let Some(failure) = pods::failed_hook(pod) {
         return Some(failure);
     }
@@ -363,7 +378,7 @@ fn crash(workload: &Value, pod: &Pod, has_settled: bool) -> Option<String> {
     let policy = pods::restart_policy(pod);
     let has_limit = matches!(policy, Some(Restart::OnFailure(Some(_)) | Restart::Always(Some(_))))
         || workload["spec"]["backoffLimit"].as_i64().is_some_and(|limit| limit < i32::MAX.into());
-    if has_limit || has_settled || !has_used_up_restarts(pod) {
+    if has_limit || is_recovering || !has_used_up_restarts(pod) {
         return None;
     }
 
