@@ -212,7 +212,7 @@ impl Shims {
     }
 
     /// Ends the start of a container that an earlier process has created, if that start hangs. The pod's
-    /// worker replaces the container in any case.
+    /// worker then replaces the container.
     pub async fn end_left_start(&self, left: &Container) {
         let on_sighting = || {
             // The replacement must not hang in the pool again.

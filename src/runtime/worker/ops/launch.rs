@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::{StartContainerOperation, try_inspect};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::HugePageLimits;
-use crate::runtime::engine::{ContainerSpec, EngineError};
+use crate::runtime::engine::{ContainerSpec, EngineError, State};
 use crate::runtime::pod::shims::StartOutcome;
 use crate::runtime::pod::shims::seats::Workload;
 use crate::runtime::pod::start_error;
@@ -15,6 +15,15 @@ use crate::runtime::worker::{StartError, plan};
 use crate::stdx::os::optional_io::or_log;
 
 impl StartContainerOperation {
+    /// Waits for a start that an earlier process may have begun, and returns the container's id if it has
+    /// started. A list shows such a container as created, but replacing it would run its program twice.
+    pub(super) async fn finish_left_start(&self) -> Option<String> {
+        let left = try_inspect(&self.kubelet, self.unstarted.as_deref()?).await?;
+        let has_started =
+            matches!(left.state, State::Running { .. } | State::Exited { started_at: Some(_), .. });
+        has_started.then_some(left.id)
+    }
+
     /// The pods of one controller queue one at a time. Another pod would otherwise wait behind all replicas
     /// of a workload whose starts hang.
     pub(super) async fn wait_for_permit(&self) -> StartPermit<'_> {

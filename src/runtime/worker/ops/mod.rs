@@ -133,6 +133,9 @@ impl Worker {
             volumes: self.volumes.clone(),
             addresses: self.addresses.clone(),
             address: self.probe_pod_ip(),
+            unstarted: plan::newest(&self.attempts, name)
+                .filter(|last| last.state == State::Created)
+                .map(|last| last.id.clone()),
             remove: self.obsolete_containers(name),
             heritage: Heritage::of(&self.model, unit, &self.attempts),
             stop: self.cancel_starts.clone(),
@@ -200,13 +203,20 @@ struct StartContainerOperation {
     volumes: Volumes,
     addresses: Vec<IpAddr>,
     address: Option<IpAddr>,
+    /// The id of a container that was created for this attempt, and is not known to have started.
+    unstarted: Option<String>,
     remove: Vec<String>,
     heritage: Option<Heritage>,
     stop: CancellationToken,
 }
 
 impl StartContainerOperation {
-    async fn run(self) -> Result<Container, StartError> {
+    /// Returns the id of the started container.
+    async fn launch(&self) -> Result<String, StartError> {
+        if let Some(id) = self.finish_left_start().await {
+            return Ok(id);
+        }
+
         if let Some(heritage) = &self.heritage {
             let kept = heritage.take_back(&self.kubelet).await;
             kept.map_err(|error| self.create_error(format!("{error:#}")))?;
@@ -223,7 +233,11 @@ impl StartContainerOperation {
             permit = self.wait_for_permit() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        let id = permit.run(self.create_and_start(spec)).await?;
+        permit.run(self.create_and_start(spec)).await
+    }
+
+    async fn run(self) -> Result<Container, StartError> {
+        let id = self.launch().await?;
         let container = self.inspect_container(&id).await?;
 
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
