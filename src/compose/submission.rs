@@ -213,6 +213,9 @@ impl Draft {
             }
             if let Some(build) = earlier.builds.get(name).filter(|_build| service.build.is_some()) {
                 self.spec.builds.insert(name.clone(), build.clone());
+                if let Some(id) = earlier.pending_builds.get(build) {
+                    self.spec.pending_builds.insert(build.clone(), id.clone());
+                }
             }
             if let Some(&replicas) = earlier.scale.get(name) {
                 self.spec.scale.insert(name.clone(), replicas);

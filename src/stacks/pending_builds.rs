@@ -47,9 +47,16 @@ pub(super) async fn unstored(scope: &Scope, record: &Record) -> Result<Vec<Strin
         stored.iter().any(|image| image.name == name && image.id.as_str() == id)
     };
 
-    let unstored = spec.pending_builds.iter().filter(|(name, id)| {
-        spec.builds.values().any(|used| used == *name) && !is_stored(name, id)
-    });
+    // A deployment does not wait for the build of a service that it leaves alone.
+    let is_needed = |name: &String| {
+        record.services.iter().any(|(service, own)| {
+            (own.image == *name || spec.builds.get(service) == Some(name))
+                && !record.untouched.services.contains(&label_value(service))
+        })
+    };
+
+    let pending = spec.pending_builds.iter();
+    let unstored = pending.filter(|(name, id)| is_needed(name) && !is_stored(name, id));
     Ok(unstored.map(|(name, _)| name.clone()).collect())
 }
 
