@@ -16,7 +16,7 @@ use crate::reconcile::{Object, ObjectKey};
 pub(super) fn subject_of(operation: &VolumeOperation) -> String {
     match operation.spec.claim.as_str() {
         "" => operation.namespace().to_owned(),
-        claim => format!("{}/{claim}", operation.namespace()),
+        claim => ObjectKey::new(operation.namespace(), claim).to_string(),
     }
 }
 
