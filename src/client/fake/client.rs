@@ -55,6 +55,11 @@ impl FakeClient {
     }
 
     fn insert(&self, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Value> {
+        // A review is never stored. Without a status, it allows nothing.
+        if target.gvr.resource == "subjectaccessreviews" {
+            return Ok(object);
+        }
+
         let inner = &self.server.inner;
         let mut state = inner.state.lock();
         state.check_namespace(target)?;
