@@ -360,7 +360,8 @@ fn log_config(spec: &ContainerSpec) -> models::HostConfigLogConfig {
     }
 
     let files = LOG_FILES_MAX.to_string();
-    let options = [("max-size", "10m"), ("max-file", files.as_str())];
+    // Docker would take `compress` from its own configuration, but the node reads the rotated files itself.
+    let options = [("max-size", "10m"), ("max-file", files.as_str()), ("compress", "false")];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));
     models::HostConfigLogConfig {
         typ: Some("json-file".to_owned()),
@@ -580,6 +581,7 @@ mod tests {
     fn docker_keeps_five_log_files_of_ten_megabytes() {
         let options = log_config(&ContainerSpec::default()).config.unwrap();
         assert_eq!([&options["max-file"], &options["max-size"]], ["5", "10m"]);
+        assert_eq!(options["compress"], "false");
     }
 
     #[test]
