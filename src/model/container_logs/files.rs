@@ -204,7 +204,9 @@ impl LogFiles {
             }
 
             let mut length = file.read_at(buffer, self.offset)?;
-            if let Some(end) = self.end.filter(|_| self.files.len() == 1) {
+            if let Some(end) = self.end
+                && self.files.len() == 1
+            {
                 length = end.saturating_sub(self.offset).min(length as u64) as usize;
             }
 
@@ -240,7 +242,8 @@ fn start_of_tail(
         file.read_exact_at(bytes, start)?;
 
         // The first line may begin before the buffer, so the next read takes it, if there are others.
-        let first_end = memchr::memchr(b'\n', &bytes[..bytes.len() - 1]).filter(|_| start > 0);
+        let first_end =
+            if start > 0 { memchr::memchr(b'\n', &bytes[..bytes.len() - 1]) } else { None };
         let lines = &bytes[first_end.map_or(0, |newline| newline + 1)..];
 
         for line in lines.split_inclusive(|byte| *byte == b'\n').rev() {

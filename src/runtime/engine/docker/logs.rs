@@ -123,8 +123,10 @@ struct Timestamps {
 impl Timestamps {
     fn trim(&mut self, entry: Bytes) -> Bytes {
         let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
-        let is_kept = starts_line && self.are_wanted;
-        entry.slice(leading_timestamp(&entry).filter(|_| !is_kept).map_or(0, <[u8]>::len)..)
+        if starts_line && self.are_wanted {
+            return entry;
+        }
+        entry.slice(leading_timestamp(&entry).map_or(0, <[u8]>::len)..)
     }
 }
 
