@@ -3,11 +3,12 @@
 //! A detach key sequence ends the session without stopping the process.
 
 use clap::Args;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::AsyncReadExt;
 
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
+use crate::cli::ctl::streaming::local::{Input, InputWriter};
 use crate::cli::ctl::streaming::remote_command;
 use crate::cli::ctl::streaming::terminal::{self, RawMode};
 use crate::model::view::pods::Pod;
@@ -79,12 +80,12 @@ pub async fn attach(
 
     let options = remote_command::StreamOptions { stdin, tty: has_tty };
     let socket = remote_command::connect(session, pod, container, options, None).await?;
-    let mut streams = remote_command::Streams::stdio(stdin, raw);
+    let mut streams = remote_command::Streams::stdio(stdin && !raw, raw);
     let guard = if raw { Some(RawMode::new()?) } else { None };
 
     let result = if raw {
-        let (writer, input) = tokio::io::duplex(INPUT_BYTES);
-        streams.stdin = Some(Box::new(input));
+        let (input, writer) = Input::pipe();
+        streams.stdin = Some(input);
         streams.redraw = true;
         tokio::select! {
             result = remote_command::relay_until_exit(socket, streams) => Some(result),
@@ -114,19 +115,22 @@ fn container_has_tty(pod: &Pod, name: &str) -> bool {
 }
 
 /// Forwards stdin until the detach sequence is typed.
-async fn forward_stdin(mut writer: DuplexStream) -> anyhow::Result<()> {
+async fn forward_stdin(writer: InputWriter) -> anyhow::Result<()> {
     let mut input = tokio::io::stdin();
     let mut buffer = vec![0; INPUT_BYTES];
     let mut escape_pending = false;
     loop {
         let read = input.read(&mut buffer).await?;
         if read == 0 {
-            writer.shutdown().await?;
-            std::future::pending::<()>().await;
+            drop(writer);
+            return std::future::pending().await;
         }
 
         let (bytes, detached) = strip_detach_keys(&buffer[..read], &mut escape_pending);
-        writer.write_all(&bytes).await?;
+        if !bytes.is_empty() {
+            // This fails only when the session has ended, which reports its own result.
+            writer.send(&bytes).await.ok();
+        }
         if detached {
             return Ok(());
         }

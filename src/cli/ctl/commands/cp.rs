@@ -3,16 +3,16 @@
 //! The archive is streamed with backpressure, so memory use does not depend on its size.
 
 use std::fs;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use tokio_util::io::SyncIoBridge;
 
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::resource::pods;
 use crate::cli::ctl::session::Session;
+use crate::cli::ctl::streaming::local::{INPUT_BYTES_MAX, Input, Output};
 use crate::cli::ctl::streaming::remote_command;
 use crate::model::view;
 use crate::model::view::pods::Pod;
@@ -20,8 +20,6 @@ use crate::stdx::progress::{self, StderrWriter};
 use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// Size of the in-memory pipe between the local tar task and the exec connection to the container.
-const BUFFER_BYTES: usize = 256 * 1024;
 /// Size of a tar header, and the unit to which file contents are padded.
 const TAR_BLOCK_BYTES: u64 = 512;
 
@@ -132,7 +130,7 @@ impl Cp {
         from: PathBuf,
         to: &str,
     ) -> anyhow::Result<i32> {
-        let discard = || Box::new(tokio::io::sink());
+        let discard = || Output::writer(tokio::io::sink());
         let test = remote_command::Streams {
             stdout: discard(),
             stderr: discard(),
@@ -150,14 +148,14 @@ impl Cp {
             (false, None) => (".", to.into()),
         };
 
-        let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
+        let (input, archive) = Input::pipe();
         let bar = progress::byte_progress_bar("Uploading", archive_size(&from).ok());
-        let archive = bar.wrap_write(SyncIoBridge::new(archive));
+        let archive = bar.wrap_write(archive);
         let packing = spawn_blocking(move || write_tar_archive(&from, &name, archive));
 
         let streams = remote_command::Streams {
-            stdin: Some(Box::new(input)),
-            stderr: Box::new(StderrWriter::new(&bar)),
+            stdin: Some(input),
+            stderr: Output::writer(StderrWriter::new(&bar)),
             ..remote_command::Streams::stdio(false, false)
         };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
@@ -179,15 +177,15 @@ impl Cp {
 }
 
 async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow::Result<i32> {
-    let (output, archive) = tokio::io::duplex(BUFFER_BYTES);
+    let (output, archive) = Output::pipe();
     let bar = progress::byte_progress_bar("Downloading", None);
-    let stderr = Box::new(StderrWriter::new(&bar));
-    let archive = bar.wrap_read(SyncIoBridge::new(archive));
+    let stderr = Output::writer(StderrWriter::new(&bar));
+    let archive = bar.wrap_read(archive);
     let prefix = normalize_tar_path(from);
     let unpacking = spawn_blocking(move || extract_tar_archive(archive, &prefix, &to, &bar));
 
     let streams = remote_command::Streams {
-        stdout: Box::new(output),
+        stdout: output,
         stderr,
         ..remote_command::Streams::stdio(false, false)
     };
@@ -215,7 +213,7 @@ fn archive_size(path: &Path) -> io::Result<u64> {
 
 /// Writes a tar archive that contains `from`, recursively, under the name `name`.
 fn write_tar_archive(from: &Path, name: &Path, archive: impl Write) -> io::Result<()> {
-    let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, archive));
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(INPUT_BYTES_MAX, archive));
     archive.follow_symlinks(false);
     append_path_to_archive(&mut archive, from, name)?;
     archive.into_inner()?.flush()
@@ -258,7 +256,7 @@ fn extract_tar_archive(
     to: &Path,
     bar: &ProgressBar,
 ) -> anyhow::Result<()> {
-    let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
+    let mut archive = tar::Archive::new(archive);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();

@@ -1,18 +1,15 @@
 //! The client side of the remote command protocol (`v5.channel.k8s.io` over WebSocket), used by `exec`,
 //! `attach` and `cp`.
 
-use std::io::{self, IoSlice};
-use std::os::fd::AsFd;
-
 use anyhow::Context;
 use bytes::Bytes;
-use futures::{SinkExt, Stream, StreamExt};
+use futures::{FutureExt, SinkExt, Stream, StreamExt};
 use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
@@ -21,16 +18,16 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::cli::ctl::session::Session;
+use crate::cli::ctl::streaming::local::{Input, Output};
 use crate::cli::ctl::streaming::terminal;
 use crate::client::http::{escape, object_path, status_from_response};
 use crate::model::view::pods::Pod;
 use crate::object::status::Status;
 use crate::object::well_known::channel::{CLOSE, RESIZE, RESULT, STDERR, STDIN, STDOUT};
 use crate::stdx::net::websocket::bulk_config;
+use crate::stdx::tasks::Tasks;
 
 pub const PROTOCOL: &str = "v5.channel.k8s.io";
-/// Maximum size of one stdin message.
-const INPUT_BYTES: usize = 256 * 1024;
 /// How many messages that have arrived are joined into one write. Each has up to 32 KiB.
 const JOINED_MESSAGES_MAX: usize = 16;
 /// Maximum size of an error response body.
@@ -42,9 +39,9 @@ pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 /// The local streams to connect to the remote process.
 pub struct Streams {
     /// The input to forward to the remote process, or `None` if stdin is not forwarded.
-    pub stdin: Option<Box<dyn AsyncRead + Send + Unpin>>,
-    pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
-    pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
+    pub stdin: Option<Input>,
+    pub stdout: Output,
+    pub stderr: Output,
     /// Send the size of the local terminal, initially and on every resize.
     pub tty: bool,
     /// Send an extra resize first, so that a running full-screen program redraws.
@@ -55,21 +52,12 @@ impl Streams {
     /// Returns streams connected to this process's own stdin, stdout and stderr.
     pub fn stdio(stdin: bool, tty: bool) -> Self {
         Self {
-            stdin: stdin.then(|| Box::new(tokio::io::stdin()) as Box<_>),
-            stdout: standard_output(),
-            stderr: Box::new(tokio::io::stderr()),
+            stdin: stdin.then(Input::standard),
+            stdout: Output::standard(),
+            stderr: Output::writer(tokio::io::stderr()),
             tty,
             redraw: false,
         }
-    }
-}
-
-/// Returns this process's standard output, without Rust's line buffer. That would split each write at its
-/// last newline, and take another change of thread for the flush.
-pub fn standard_output() -> Box<dyn AsyncWrite + Send + Unpin> {
-    match io::stdout().as_fd().try_clone_to_owned() {
-        Ok(descriptor) => Box::new(tokio::fs::File::from_std(descriptor.into())),
-        Err(_) => Box::new(tokio::io::stdout()),
     }
 }
 
@@ -158,7 +146,16 @@ pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Res
 }
 
 /// Copies data in both directions until the server sends the final status of the process.
-pub async fn relay_until_exit(
+pub async fn relay_until_exit(socket: Socket, streams: Streams) -> anyhow::Result<Status> {
+    // The main thread hears of the socket only through a worker thread, so each event would wake both.
+    // Dropping `status` ends the task.
+    let (relaying, status) = relay(socket, streams).remote_handle();
+    let tasks = Tasks::new();
+    tasks.spawn_once("remote command", relaying);
+    status.await
+}
+
+async fn relay(
     socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     streams: Streams,
 ) -> anyhow::Result<Status> {
@@ -167,7 +164,7 @@ pub async fn relay_until_exit(
 
     let send = async move {
         let mut open = input.is_some();
-        let mut input = input.unwrap_or_else(|| Box::new(tokio::io::empty()));
+        let mut input = input.unwrap_or_else(|| Input::pipe().0);
         let mut resized = signal(SignalKind::window_change())?;
         if tty && redraw {
             send_or_wait(&mut sink, resize_message(1)).await;
@@ -177,12 +174,11 @@ pub async fn relay_until_exit(
         }
 
         loop {
-            let mut frame = Vec::with_capacity(INPUT_BYTES);
-            frame.push(STDIN);
             tokio::select! {
-                read = input.read_buf(&mut frame), if open => {
-                    open = read? > 0;
-                    let message = Message::binary(if open { frame } else { vec![CLOSE, STDIN] });
+                next = input.next_message(), if open => {
+                    let next = next?;
+                    open = next.is_some();
+                    let message = Message::binary(next.unwrap_or_else(|| vec![CLOSE, STDIN]));
                     send_or_wait(&mut sink, message).await;
                 }
                 _ = resized.recv(), if tty => send_or_wait(&mut sink, resize_message(0)).await,
@@ -205,8 +201,8 @@ pub async fn relay_until_exit(
 /// Writes the output of the process in the order in which it arrives, and returns the final status.
 async fn receive_until_exit(
     messages: impl Stream<Item = tungstenite::Result<Message>> + Unpin,
-    mut stdout: impl AsyncWrite + Unpin,
-    mut stderr: impl AsyncWrite + Unpin,
+    mut stdout: Output,
+    mut stderr: Output,
 ) -> anyhow::Result<Status> {
     let mut batches = messages.ready_chunks(JOINED_MESSAGES_MAX);
     let mut output = Vec::new();
@@ -221,38 +217,21 @@ async fn receive_until_exit(
             }
 
             // Whatever else has arrived, even an error, comes after the output before it.
-            write_together(&mut stdout, std::mem::take(&mut output)).await?;
+            stdout.write(std::mem::take(&mut output)).await?;
             let data = match message? {
                 Message::Binary(data) => data,
                 Message::Close(_) => break 'connection,
                 _ => continue,
             };
             match data.first() {
-                Some(&STDERR) => write_together(&mut stderr, vec![data.slice(1..)]).await?,
+                Some(&STDERR) => stderr.write(vec![data.slice(1..)]).await?,
                 Some(&RESULT) => return Ok(serde_json::from_slice(&data[1..])?),
                 _ => {}
             }
         }
-        write_together(&mut stdout, std::mem::take(&mut output)).await?;
+        stdout.write(std::mem::take(&mut output)).await?;
     }
     anyhow::bail!("the connection closed before the command exited")
-}
-
-/// Writes and flushes all pieces. Each write to a file or a pipe takes a change of thread.
-async fn write_together(to: &mut (impl AsyncWrite + Unpin), pieces: Vec<Bytes>) -> io::Result<()> {
-    let mut slices = Vec::new();
-    for piece in pieces.iter().filter(|piece| !piece.is_empty()) {
-        slices.push(IoSlice::new(piece));
-    }
-
-    let mut unwritten = slices.as_mut_slice();
-    while !unwritten.is_empty() {
-        match to.write_vectored(unwritten).await? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            written => IoSlice::advance_slices(&mut unwritten, written),
-        }
-    }
-    to.flush().await
 }
 
 /// Sends a message, and never returns if that fails. A server closes the connection when the process exits,
@@ -295,6 +274,7 @@ pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
 mod tests {
     use super::*;
     use serde_json::json;
+    use tokio::io::AsyncReadExt;
 
     #[tokio::test]
     async fn the_status_is_read_although_the_server_has_closed_with_input_left() {
@@ -306,13 +286,15 @@ mod tests {
         server.send(channel_message(RESULT, br#"{"status":"Success"}"#)).await.unwrap();
         drop(server);
         let (stdout, mut reader) = tokio::io::duplex(100);
-        let stdin: Option<Box<dyn AsyncRead + Send + Unpin>> = Some(Box::new(tokio::io::repeat(1)));
-        let (stdout, stderr) = (Box::new(stdout), Box::new(tokio::io::sink()));
+        let (input, writer) = Input::pipe();
+        writer.send(b"left").await.unwrap();
+        let stdin = Some(input);
+        let stdout = Output::writer(stdout);
+        let stderr = Output::writer(tokio::io::sink());
         let streams = Streams { stdin, stdout, stderr, tty: false, redraw: false };
         let client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
         let mut output = Vec::new();
-        let (status, _) =
-            tokio::join!(relay_until_exit(client, streams), reader.read_to_end(&mut output));
+        let (status, _) = tokio::join!(relay(client, streams), reader.read_to_end(&mut output));
         assert_eq!((exit_code(&status.unwrap()).unwrap(), output.len()), (0, 500_000));
     }
 
@@ -322,11 +304,10 @@ mod tests {
             .map(|(channel, text)| Ok(channel_message(channel, text.as_bytes())));
         let messages = messages.into_iter().chain([Err(tungstenite::Error::AlreadyClosed)]);
 
-        let mut stdout = Vec::new();
-        let mut stderr = Vec::new();
-        let ended = receive_until_exit(futures::stream::iter(messages), &mut stdout, &mut stderr);
-        assert!(ended.await.is_err());
-        assert_eq!([stdout, stderr], [&b"acd"[..], b"b"]);
+        let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let [stdout, stderr] = files.each_ref().map(|file| Output::File(file.reopen().unwrap()));
+        assert!(receive_until_exit(futures::stream::iter(messages), stdout, stderr).await.is_err());
+        assert_eq!(files.map(|file| std::fs::read_to_string(file).unwrap()), ["acd", "b"]);
     }
 
     #[test]

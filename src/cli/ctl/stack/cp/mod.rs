@@ -13,23 +13,19 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::core::v1::Pod;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio_util::io::SyncIoBridge;
+use tokio::io::AsyncReadExt;
 
 use super::containers::{SessionRequest, instance, instances};
 use super::objects::Stack;
+use crate::cli::ctl::streaming::local::{Input, Output};
 use crate::cli::ctl::streaming::remote_command::{self, StreamOptions, Streams};
 use crate::model::stack::one_off::is_one_off;
 use crate::object::container_commands::{ARCHIVE, Archive, PathKind};
 use crate::reconcile::Object;
 use crate::stdx::tasks::blocking::spawn_blocking;
 
-/// The capacity of the pipe between the connection and the thread that reads or writes the files.
-const PIPE_BYTES: usize = 256 << 10;
-/// The size of each read and write of a large file. `io::copy` alone would use 8 KiB.
-const FILE_BUFFER_BYTES: u64 = 128 << 10;
 /// The longest answer about a path that is read.
-const STAT_BYTES_MAX: u64 = 64 << 10;
+const STAT_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Args, Debug)]
 #[command(
@@ -86,11 +82,6 @@ struct Found {
 struct Container<'a> {
     stack: &'a Stack<'a>,
     pod: &'a Pod,
-}
-
-/// Returns the size of the buffer through which a file of `length` bytes is copied.
-fn file_buffer_bytes(length: u64) -> usize {
-    length.min(FILE_BUFFER_BYTES) as usize
 }
 
 /// Splits `SERVICE:PATH`. A local path with a colon must start with `/` or `.`.
@@ -153,8 +144,8 @@ impl Container<'_> {
         self,
         operation: Archive,
         path: &Path,
-        input: Option<Box<dyn AsyncRead + Send + Unpin>>,
-        output: Box<dyn AsyncWrite + Send + Unpin>,
+        input: Option<Input>,
+        output: Output,
     ) -> Result<()> {
         let request = SessionRequest {
             pod: self.pod,
@@ -175,14 +166,14 @@ impl Container<'_> {
     }
 
     async fn kind_of(self, path: &Path) -> Result<PathKind> {
-        let (reader, writer) = tokio::io::duplex(PIPE_BYTES);
+        let (reader, writer) = tokio::io::duplex(STAT_BYTES_MAX);
         let read = async move {
             let mut answer = Vec::new();
-            reader.take(STAT_BYTES_MAX).read_to_end(&mut answer).await.map(|_| answer)
+            reader.take(STAT_BYTES_MAX as u64).read_to_end(&mut answer).await.map(|_| answer)
         };
 
         let (done, answer) =
-            tokio::join!(self.operate(Archive::Stat, path, None, Box::new(writer)), read);
+            tokio::join!(self.operate(Archive::Stat, path, None, Output::writer(writer)), read);
         done?;
         Ok(serde_json::from_slice(&answer?)?)
     }
@@ -258,8 +249,7 @@ impl Cp {
         ensure!(source.kind != PathKind::Missing, "{} has no file {path}", container.pod.name());
         if local == "-" {
             let path = if means_content(path) { source.path.join(".") } else { source.path };
-            let output = remote_command::standard_output();
-            return container.operate(Archive::Export, &path, None, output).await;
+            return container.operate(Archive::Export, &path, None, Output::standard()).await;
         }
 
         let placement = place(&source, &Found::on_this_machine(local, true)?)?;
@@ -268,11 +258,10 @@ impl Cp {
             _ => (unpack::Top::File, source.path),
         };
 
-        let (reader, writer) = tokio::io::duplex(PIPE_BYTES);
-        let archive = SyncIoBridge::new(reader);
+        let (output, archive) = Output::pipe();
         let owners = self.owners();
         let unpacking = spawn_blocking(move || unpack::unpack(archive, top, &placement, owners));
-        let received = container.operate(Archive::Export, &path, None, Box::new(writer)).await;
+        let received = container.operate(Archive::Export, &path, None, output).await;
 
         // If one side fails, the other only finds the pipe closed.
         match (received, unpacking.await?) {
@@ -283,10 +272,10 @@ impl Cp {
 
     async fn upload(&self, local: &str, container: Container<'_>, path: &str) -> Result<()> {
         let destination = container.find(path, true).await?;
-        let no_output = Box::new(tokio::io::sink());
+        let no_output = Output::writer(tokio::io::sink());
         if local == "-" {
             ensure!(destination.kind == PathKind::Directory, "there is no directory {path}");
-            let input = Box::new(tokio::io::stdin());
+            let input = Input::standard();
             return container
                 .operate(Archive::Import, &destination.path, Some(input), no_output)
                 .await;
@@ -295,13 +284,11 @@ impl Cp {
         let source = Found::on_this_machine(local, self.follow_link || names_directory(local))?;
         let Placement { directory, name } = place(&source, &destination)?;
 
-        let (reader, writer) = tokio::io::duplex(PIPE_BYTES);
-        let archive = SyncIoBridge::new(writer);
+        let (input, archive) = Input::pipe();
         let owners = self.owners();
         let packing =
             spawn_blocking(move || pack::pack(archive, &source.path, Path::new(&name), owners));
-        let sent =
-            container.operate(Archive::Import, &directory, Some(Box::new(reader)), no_output).await;
+        let sent = container.operate(Archive::Import, &directory, Some(input), no_output).await;
 
         let is_closed = |error: &anyhow::Error| {
             error

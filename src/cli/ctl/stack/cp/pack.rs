@@ -1,19 +1,23 @@
 //! Writes a file or a directory of this machine as a tar archive.
 
 use std::fs;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use tar::{Builder, Header};
 
-use super::{Owners, PIPE_BYTES, file_buffer_bytes};
+use super::Owners;
 use crate::cli::ctl::output::notice;
+use crate::cli::ctl::streaming::local::INPUT_BYTES_MAX;
+
+/// An archive pads the content of each file with zeros, to a multiple of this.
+const BLOCK_BYTES: u64 = 512;
 
 /// Packs `source` under the name `name`. With an empty name, it packs only the content of the directory.
 pub(super) fn pack(output: impl Write, source: &Path, name: &Path, owners: Owners) -> Result<()> {
-    let mut archive = Builder::new(BufWriter::with_capacity(PIPE_BYTES, output));
+    let mut archive = Builder::new(BufWriter::with_capacity(INPUT_BYTES_MAX, output));
     let mut pending = vec![Entry { source: source.to_owned(), name: name.to_owned() }];
 
     while let Some(entry) = pending.pop() {
@@ -48,10 +52,14 @@ impl Entry {
         let kind = metadata.file_type();
         if kind.is_file() {
             let mut content = fs::File::open(&self.source)?.take(metadata.len());
-            let buffered =
-                BufReader::with_capacity(file_buffer_bytes(metadata.len()), &mut content);
-            archive.append_data(&mut header, &self.name, buffered)?;
-            ensure!(content.limit() == 0, "it has become shorter while it was read");
+            archive.append_data(&mut header, &self.name, io::empty())?;
+
+            // This reads directly into the output's buffer. `append_data` would read 8 KiB at a time.
+            let length = io::copy(&mut content, archive.get_mut())?;
+            ensure!(length == metadata.len(), "it has become shorter while it was read");
+
+            let padding = length.next_multiple_of(BLOCK_BYTES) - length;
+            io::copy(&mut io::repeat(0).take(padding), archive.get_mut())?;
         } else if kind.is_symlink() {
             archive.append_link(&mut header, &self.name, self.source.read_link()?)?;
         } else if !kind.is_dir() && !kind.is_fifo() {

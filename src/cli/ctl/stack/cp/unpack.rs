@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read};
+use std::io::{self, BufWriter, Read};
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
@@ -14,9 +14,11 @@ use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamp
 use rustix::io::Errno;
 use tar::{Entry, EntryType, Header};
 
-use super::{Owners, PIPE_BYTES, Placement, file_buffer_bytes};
+use super::{Owners, Placement};
 use crate::cli::ctl::output::notice;
 
+/// The size of each write to a large file. `io::copy` alone would use 8 KiB.
+const WRITE_BYTES: u64 = 256 << 10;
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 const NEW_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::CLOEXEC);
@@ -57,7 +59,7 @@ pub(super) fn unpack(
         .with_context(|| format!("cannot open the directory {}", directory.display()))?;
     let mut destination = Destination { root, top, name, owners, directories: Vec::new() };
 
-    let mut archive = tar::Archive::new(BufReader::with_capacity(PIPE_BYTES, input));
+    let mut archive = tar::Archive::new(input);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = destination.path_for(&entry.path()?)?;
@@ -177,7 +179,8 @@ impl Destination<'_> {
             }
             _ => {
                 let file = File::from(fs::openat(&parent, name, NEW_FILE, Mode::RUSR)?);
-                let mut file = BufWriter::with_capacity(file_buffer_bytes(entry.size()), file);
+                let mut file =
+                    BufWriter::with_capacity(entry.size().min(WRITE_BYTES) as usize, file);
                 ensure!(io::copy(entry, &mut file)? == entry.size(), "the archive is cut off");
                 return attributes.apply(&file.into_inner()?.into());
             }
