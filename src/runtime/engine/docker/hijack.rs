@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
-use http::{Request, StatusCode, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::net::UnixStream;
 
@@ -23,14 +25,25 @@ use super::{EngineError, Output, OutputStream, Result, Session};
 const FIRST_READ_BYTES: usize = 32 * 1024;
 /// Size of the later buffers. One read takes all frames that the socket holds, and splits none of them.
 const READ_BYTES: usize = 256 * 1024;
+/// How much input may wait in the socket. With the default, Docker wakes the sender for each 160 KiB.
+const SEND_BUFFER_BYTES: usize = 512 * 1024;
 /// Size of the header of a multiplexed frame: the stream type, then the length in the last four bytes.
 const FRAME_HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
 /// How long Docker may take to send the next part of what an exited container has written.
 const REMAINING_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn unreachable_error(error: impl std::fmt::Display) -> EngineError {
+pub(super) fn unreachable_error(error: impl std::fmt::Display) -> EngineError {
     EngineError::Unreachable(error.to_string())
+}
+
+/// Opens a connection to Docker that can take much input.
+pub(super) async fn connect(socket: &str) -> Result<TokioIo<UnixStream>> {
+    let stream = UnixStream::connect(socket).await.map_err(unreachable_error)?;
+    if let Err(error) = set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES) {
+        tracing::debug!(%error, "failed to enlarge the buffer of a Docker connection");
+    }
+    Ok(TokioIo::new(stream))
 }
 
 /// POSTs `body` to `path` on the Docker socket and upgrades the connection to a process's streams. `id`
@@ -42,9 +55,8 @@ pub async fn session(
     tty: bool,
     id: String,
 ) -> Result<Session> {
-    let stream = UnixStream::connect(socket).await.map_err(unreachable_error)?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
+    let stream = connect(socket).await?;
+    let (mut sender, connection) = http1::handshake(stream).await.map_err(unreachable_error)?;
 
     let request = Request::post(path)
         .header(header::HOST, "localhost")
@@ -60,9 +72,7 @@ pub async fn session(
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return hyper::upgrade::on(response).await.map_err(unreachable_error);
         }
-        let code = response.status();
-        let body = response.into_body().collect().await.map_err(unreachable_error)?.to_bytes();
-        Err(status_error(code, &body))
+        Err(response_error(response).await)
     };
 
     // The HTTP connection must be polled to send the request; it completes once upgraded.
@@ -95,10 +105,17 @@ pub(super) fn remaining_output(output: OutputStream) -> OutputStream {
     .boxed()
 }
 
-fn status_error(code: StatusCode, body: &[u8]) -> EngineError {
-    let message = serde_json::from_slice::<serde_json::Value>(body).ok();
+/// Reads the error in a response of Docker.
+pub(super) async fn response_error(response: Response<Incoming>) -> EngineError {
+    let code = response.status();
+    let body = match response.into_body().collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(error) => return unreachable_error(error),
+    };
+
+    let message = serde_json::from_slice::<serde_json::Value>(&body).ok();
     let message = message.as_ref().and_then(|body| body["message"].as_str().map(str::to_owned));
-    let text = message.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned());
+    let text = message.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().to_owned());
     match code {
         StatusCode::NOT_FOUND => EngineError::NotFound(text),
         StatusCode::CONFLICT => EngineError::Conflict(text),

@@ -578,11 +578,13 @@ impl ContainerEngine for DockerEngine {
     }
 
     async fn export_path(&self, id: &str, path: &str) -> Result<ArchiveStream> {
-        archive::export(&self.client().await?, id, path).await
+        let client = self.client().await?;
+        archive::Location::new(&self.path, &client, id, path).export().await
     }
 
     async fn import_archive(&self, id: &str, path: &str, files: ArchiveStream) -> Result<()> {
-        archive::import(&self.client_with_timeout(IMAGE_TIMEOUT).await?, id, path, files).await
+        let client = self.client().await?;
+        archive::Location::new(&self.path, &client, id, path).import(files).await
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {

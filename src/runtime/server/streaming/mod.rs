@@ -31,6 +31,7 @@ use crate::runtime::engine::State;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, SharedHost, labels};
 use crate::stdx::net::spdy::{self, Drain, Side};
+use crate::stdx::tasks::subtasks::Subtasks;
 use session::{Process, StreamOptions};
 use upgrade::Upgrade;
 
@@ -138,10 +139,13 @@ pub(in crate::runtime) fn spawn_session(
     let stop = host.tasks.stop_token();
     let session = session.in_current_span();
     host.tasks.spawn_once(name, async move {
+        // The parts of a session wake each other for each chunk. Tokio would wake another thread each time.
+        let mut session = std::pin::pin!(session);
+        let mut parts = Subtasks::new();
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = session => {}
+            () = parts.run(|_, context| session.as_mut().poll(context)) => {}
         }
     });
 }
