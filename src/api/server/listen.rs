@@ -43,6 +43,7 @@ use crate::interfaces::node::Connection;
 use crate::stdx::net::accept::{HANDSHAKE_TIMEOUT, accept_late, serve_until_shutdown};
 use crate::stdx::net::handover::{HANDOVER, LateConnection};
 use crate::stdx::net::http2::{InlineExecutor, omit_body};
+use crate::stdx::net::tls::HTTP1_SEND_BUFFER_BYTES;
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -141,7 +142,7 @@ async fn serve_tls_connection(
     late: Option<LateConnection>,
 ) {
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(acceptor.accept(stream)));
-    let (stream, permit) = match handshake.await.unwrap_or_else(|late| Err(late.into())) {
+    let (mut stream, permit) = match handshake.await.unwrap_or_else(|late| Err(late.into())) {
         Ok(accepted) => accepted,
         Err(error) => {
             tracing::debug!(%from, %error, "TLS handshake failed");
@@ -180,6 +181,10 @@ async fn serve_tls_connection(
         drop(late);
         node_connection(api, stream, Arc::new(Peer { address, certificates })).await;
     } else {
+        if alpn != Some(b"h2") {
+            stream.get_mut().1.set_buffer_limit(Some(HTTP1_SEND_BUFFER_BYTES));
+        }
+
         // The stream owns the permit, because after an upgrade it outlives this task.
         let stream = InspectReader::new(stream, move |_: &[u8]| {
             let _permit = &permit;

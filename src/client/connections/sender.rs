@@ -18,6 +18,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
+use crate::stdx::net::tls::HTTP1_SEND_BUFFER_BYTES;
 use crate::stdx::tasks::Tasks;
 
 /// The ALPN identifier of HTTP/2.
@@ -52,7 +53,7 @@ impl Sender {
     /// Starts the protocol that `tls` has negotiated. `socket` is a duplicate of its socket, which is shut
     /// down when `disconnect` is cancelled.
     pub(super) async fn start(
-        tls: TlsStream<TcpStream>,
+        mut tls: TlsStream<TcpStream>,
         socket: OwnedFd,
         stream_window_bytes: u32,
         disconnect: Arc<CancellationToken>,
@@ -61,6 +62,7 @@ impl Sender {
         let (sender, mut connection) = if tls.get_ref().1.alpn_protocol() == Some(HTTP2) {
             start_http2(tls, stream_window_bytes).await?
         } else {
+            tls.get_mut().1.set_buffer_limit(Some(HTTP1_SEND_BUFFER_BYTES));
             let (sender, connection) = http1::handshake(TokioIo::new(tls)).await?;
             (Self::Http1(sender), connection.with_upgrades().boxed())
         };

@@ -17,6 +17,10 @@ use rustls::{
 pub(crate) use self::signatures::verify_signatures_with;
 pub(crate) use self::trust::TrustedCertificates;
 
+/// How much a connection with HTTP/1.1 may encrypt before it writes to its socket. Such connections carry
+/// `exec` and `cp`, whose messages rustls's default of 64 KiB would split into several system calls.
+pub(crate) const HTTP1_SEND_BUFFER_BYTES: usize = 320 << 10;
+
 /// The provider cannot verify these signatures, which does not matter where none is verified.
 const UNCHECKED_SCHEMES: [SignatureScheme; 4] = [
     SignatureScheme::ECDSA_NISTP521_SHA512,
