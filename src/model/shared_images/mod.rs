@@ -5,6 +5,8 @@
 //! verifies all of it. An upload may leave out the layers that its namespace has pushed before.
 
 pub(crate) mod catalog;
+mod gzip;
+pub(crate) mod overlay;
 pub(crate) mod pack;
 pub(crate) mod platform;
 pub(crate) mod reference;

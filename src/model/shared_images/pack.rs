@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;
-use flate2::write::GzEncoder;
 use indicatif::ProgressBar;
 
+use super::gzip::GzipWriter;
+use super::overlay::{OverlayLayer, OverlayStore};
 use super::{
     CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, LayerDigest, append_file, layer_entry,
     layers_of,
@@ -43,10 +43,45 @@ impl Extent {
     }
 }
 
+enum Layer {
+    /// It may be compressed.
+    Exported(Extent),
+    InOverlay(OverlayLayer),
+}
+
+impl Layer {
+    /// Returns the size as Docker has it.
+    fn size(&self) -> u64 {
+        match self {
+            Self::Exported(extent) => extent.size,
+            Self::InOverlay(layer) => layer.size,
+        }
+    }
+
+    fn uncompressed_size(&self) -> io::Result<u64> {
+        if let Self::Exported(extent) = self {
+            let mut content = extent.read()?;
+            let start = content.fill_buf()?;
+            if start.starts_with(GZIP_MAGIC) || start.starts_with(ZSTD_MAGIC) {
+                return io::copy(&mut uncompressed(content)?, &mut io::sink());
+            }
+        }
+        Ok(self.size())
+    }
+
+    /// Returns the tar file. `bar` counts up to [`Self::size`].
+    fn read(&self, bar: &ProgressBar) -> io::Result<Box<dyn Read + '_>> {
+        match self {
+            Self::Exported(extent) => uncompressed(bar.wrap_read(extent.read()?)),
+            Self::InOverlay(layer) => Ok(Box::new(bar.wrap_read(layer.read()?))),
+        }
+    }
+}
+
 pub(crate) struct SavedImage {
     config: Vec<u8>,
     /// A layer is `None` if Docker has left it out.
-    layers: Vec<Option<Extent>>,
+    layers: Vec<Option<Layer>>,
     digests: Vec<LayerDigest>,
 }
 
@@ -84,12 +119,33 @@ impl SavedImage {
         Ok(image)
     }
 
+    /// Finds the layers that are not `known` among Docker's own files.
+    pub(crate) fn in_overlay(
+        store: &OverlayStore,
+        id: &ImageId,
+        known: &BTreeSet<LayerDigest>,
+    ) -> Result<Self> {
+        let config = Extent::whole(Arc::new(store.config(id)?))?;
+        let mut image = Self::with_layers(&config, Vec::new())?;
+        ensure!(image.id() == *id, "Docker's file has another configuration than {id}");
+
+        let layers = store.layers(&image.digests, known)?;
+        image.layers = layers.into_iter().map(|layer| layer.map(Layer::InOverlay)).collect();
+        Ok(image)
+    }
+
+    /// Whether Docker has exported all layers, so that `docker save` would give nothing else.
+    pub(crate) fn is_exported(&self) -> bool {
+        self.layers.iter().all(|layer| matches!(layer, Some(Layer::Exported(_))))
+    }
+
     fn with_layers(config_file: &Extent, layers: Vec<Option<Extent>>) -> Result<Self> {
         ensure!(config_file.size <= CONFIG_BYTES_MAX, "the image's configuration is too large");
         let mut config = Vec::new();
         config_file.read()?.read_to_end(&mut config)?;
 
         let digests = layers_of(&config).context("the image's configuration is invalid")?;
+        let layers = layers.into_iter().map(|layer| layer.map(Layer::Exported)).collect();
         Ok(Self { config, layers, digests })
     }
 
@@ -110,21 +166,20 @@ impl SavedImage {
         bar: &ProgressBar,
         output: impl Write,
     ) -> io::Result<()> {
-        let is_known = |index: usize| self.digests.get(index).is_some_and(|it| known.contains(it));
+        let is_known =
+            |index: usize| self.digests.get(index).is_some_and(|own| known.contains(own));
         let layers = self.layers.iter().enumerate().filter(|(index, _)| !is_known(*index));
         let layers = layers.filter_map(|(index, layer)| Some((index, layer.as_ref()?)));
-        bar.set_length(layers.clone().map(|(_, layer)| layer.size).sum());
+        bar.set_length(layers.clone().map(|(_, layer)| layer.size()).sum());
 
-        let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::fast()));
+        let mut archive = tar::Builder::new(GzipWriter::new(output)?);
         append_file(&mut archive, CONFIG_ENTRY, self.config.len() as u64, self.config.as_slice())?;
 
         for (index, layer) in layers {
-            // The size comes before the content.
-            let size = io::copy(&mut uncompressed(layer.read()?)?, &mut io::sink())?;
-            let content = uncompressed(bar.wrap_read(layer.read()?))?;
-            append_file(&mut archive, &layer_entry(index), size, content)?;
+            let size = layer.uncompressed_size()?;
+            append_file(&mut archive, &layer_entry(index), size, layer.read(bar)?)?;
         }
-        archive.into_inner()?.finish()?.flush()
+        archive.into_inner()?.finish()
     }
 }
 
@@ -171,7 +226,9 @@ fn index(file: &Arc<File>) -> Result<HashMap<String, Extent>> {
 
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
     use flate2::read::GzDecoder;
+    use flate2::write::GzEncoder;
 
     use super::*;
 

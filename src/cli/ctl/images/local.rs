@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
-use std::process::Stdio;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
+use super::daemon::{self, docker, output_of};
 use super::receiver::{Manifest, Receiver};
 use crate::cli::ctl::temp_dir::TempDir;
+use crate::model::shared_images::overlay::OverlayStore;
 use crate::model::shared_images::pack::SavedImage;
 use crate::model::shared_images::{ImageId, LayerDigest};
 use crate::object::{Value, meta};
@@ -30,13 +32,13 @@ pub(in crate::cli::ctl) struct LocalImage {
     /// Such as `linux/arm64`.
     pub(super) platform: Option<String>,
     is_in_containerd: bool,
+    overlay: Option<OverlayStore>,
 }
 
 impl LocalImage {
     pub(in crate::cli::ctl) async fn inspect(name: &str) -> Result<Self> {
-        let text = docker(&["image", "inspect", "--", name]).await?;
-        let found: Value = serde_json::from_str(&text)?;
-        Self::parse(&found[0]).with_context(|| format!("cannot read what Docker says of {name}"))
+        let found = daemon::inspect(name).await?;
+        Self::parse(&found).with_context(|| format!("cannot read what Docker says of {name}"))
     }
 
     fn parse(found: &Value) -> Result<Self> {
@@ -52,12 +54,17 @@ impl LocalImage {
             || found["GraphDriver"]["Name"] == "overlayfs"
             || texts(&found["RepoDigests"]).iter().any(|name| name.ends_with(id.as_str()));
 
+        // The top layer's files are in ROOT/overlay2/NAME/diff.
+        let top = Path::new(meta::text(found, &["GraphDriver", "Data", "UpperDir"]));
+        let overlay = top.ancestors().nth(3).map(|root| OverlayStore(root.to_owned()));
+
         Ok(Self {
             id,
             tags: texts(&found["RepoTags"]),
             layers: layers.collect::<Result<_, _>>()?,
             platform: (!architecture.is_empty()).then(|| format!("{system}/{architecture}")),
             is_in_containerd,
+            overlay,
         })
     }
 
@@ -80,6 +87,11 @@ impl LocalImage {
 
     /// Returns the image with at least the layers that are not `known`.
     pub(super) async fn export(&self, known: &BTreeSet<LayerDigest>) -> Result<SavedImage> {
+        match self.find_in_overlay(known).await {
+            Ok(saved) => return Ok(saved),
+            Err(error) => tracing::debug!("asking Docker to export the image: {error:#}"),
+        }
+
         match self.export_by_push(known).await {
             Ok(saved) => Ok(saved),
             Err(error) => {
@@ -89,11 +101,19 @@ impl LocalImage {
         }
     }
 
+    async fn find_in_overlay(&self, known: &BTreeSet<LayerDigest>) -> Result<SavedImage> {
+        let store = self.overlay.clone().context("Docker does not use overlay2")?;
+        let id = self.id.clone();
+        let known = known.clone();
+        spawn_blocking(move || SavedImage::in_overlay(&store, &id, &known)).await?
+    }
+
     async fn export_by_push(&self, known: &BTreeSet<LayerDigest>) -> Result<SavedImage> {
         if !self.is_in_containerd {
             let format = "--format={{.Size}}";
             let sizes = docker(&["history", "--human=false", format, self.id.as_str()]).await?;
-            ensure!(is_push_faster(&sizes), "most of the image is its top layer");
+            let new_layers = self.layers.iter().filter(|layer| !known.contains(*layer)).count();
+            ensure!(is_push_faster(&sizes, new_layers), "much of the image is new");
         }
 
         let export = Export::begin(self).await?;
@@ -115,14 +135,14 @@ impl LocalImage {
     }
 }
 
-/// Decides by the sizes in an image's history, the newest first.
+/// Decides by the sizes in an image's history, the newest first, and the number of layers to export.
 ///
-/// Docker compresses a lower layer only for its first push, and then remembers the digest. But the top layer
-/// is new in nearly every build.
-fn is_push_faster(history: &str) -> bool {
+/// A lower layer does not count. Docker compresses it only if it has never pushed or pulled that layer, and
+/// then remembers the digest.
+fn is_push_faster(history: &str, new_layers: usize) -> bool {
     let sizes = history.lines().filter_map(|line| line.parse::<u64>().ok());
-    let top = sizes.clone().find(|&size| size > 0).unwrap_or(0);
-    top * COMPRESSION_COST + PUSH_COST_BYTES < sizes.sum()
+    let new: u64 = sizes.clone().filter(|&size| size > 0).take(new_layers).sum();
+    new * COMPRESSION_COST + PUSH_COST_BYTES < sizes.sum()
 }
 
 /// An image that has a name in a [`Receiver`], until [`Self::end`].
@@ -139,20 +159,15 @@ impl<'a> Export<'a> {
         // Docker removes an image together with its last name.
         ensure!(!image.tags.is_empty(), "the image has no name");
 
-        let filter = format!("--filter=reference=127.0.0.1:*{EXPORT_PATH}");
-        let listing = ["images", &filter, "--format={{.Repository}}"];
-        let (endpoint, names) = tokio::try_join!(
-            docker(&["context", "inspect", "--format={{.Endpoints.docker.Host}}"]),
-            docker(&listing),
-        )?;
         // A remote Docker would send the image to whoever has the port on its own host.
-        ensure!(endpoint.starts_with("unix://"), "Docker runs on another host");
-        let abandoned =
-            names.lines().filter(|name| is_abandoned(name)).map(str::to_owned).collect();
+        ensure!(daemon::is_local().await?, "Docker runs on another host");
+
+        let mut abandoned = daemon::names(Some(&format!("127.0.0.1:*{EXPORT_PATH}"))).await?;
+        abandoned.retain(|name| is_abandoned(name));
 
         let receiver = Receiver::bind().await?;
         let name = format!("{}{EXPORT_PATH}", receiver.address()?);
-        docker(&["tag", image.id.as_str(), &name]).await?;
+        daemon::tag(image.id.as_str(), &name).await?;
         Ok(Self { image, receiver, name, abandoned })
     }
 
@@ -190,34 +205,19 @@ impl<'a> Export<'a> {
     }
 
     async fn end(self) {
-        let mut arguments = vec!["rmi", "--no-prune", &self.name];
-        arguments.extend(self.abandoned.iter().map(String::as_str));
-
-        if let Err(error) = docker(&arguments).await {
-            tracing::debug!("failed to remove the name of an export: {error:#}");
+        for name in self.abandoned.iter().chain([&self.name]) {
+            if let Err(error) = daemon::untag(name).await {
+                tracing::debug!("failed to remove the name of an export: {error:#}");
+            }
         }
     }
 }
 
 /// Whether the receiver in the name of an export has ended.
 fn is_abandoned(name: &str) -> bool {
-    let address = name.strip_suffix(EXPORT_PATH).and_then(|own| own.parse::<SocketAddr>().ok());
+    let address = name.trim_end_matches(":latest").strip_suffix(EXPORT_PATH);
+    let address = address.and_then(|own| own.parse::<SocketAddr>().ok());
     address.is_some_and(|address| address.ip().is_loopback() && TcpListener::bind(address).is_ok())
-}
-
-/// Runs `docker`, and returns what it prints.
-pub(in crate::cli::ctl) async fn docker(arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new("docker");
-    command.args(arguments);
-    output_of(command).await
-}
-
-async fn output_of(mut command: Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.context("cannot run docker, which must have the image")?;
-
-    ensure!(output.status.success(), "docker: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 #[cfg(test)]
@@ -242,17 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn a_small_image_and_a_large_top_layer_are_saved() {
-        assert!(is_push_faster("0\n20\n500000000"));
-        assert!(!is_push_faster("0\n100000000\n80000000"));
-        assert!(!is_push_faster("20\n2000000"));
+    fn a_small_image_and_large_new_layers_are_saved() {
+        assert!(is_push_faster("0\n20\n500000000", 1));
+        assert!(!is_push_faster("0\n20\n500000000", 2));
+        assert!(!is_push_faster("0\n100000000\n80000000", 1));
+        assert!(!is_push_faster("20\n2000000", 1));
     }
 
     #[tokio::test]
     async fn the_name_of_a_running_export_stays() {
         let receiver = Receiver::bind().await.unwrap();
         assert!(!is_abandoned(&format!("{}{EXPORT_PATH}", receiver.address().unwrap())));
-        assert!(is_abandoned(&format!("127.0.0.1:0{EXPORT_PATH}")));
+        assert!(is_abandoned(&format!("127.0.0.1:0{EXPORT_PATH}:latest")));
         assert!(!is_abandoned("127.0.0.1:0/shop"));
     }
 }

@@ -3,6 +3,7 @@
 //! A push leaves out the layers that the cluster says it has. If the cluster then cannot complete the image,
 //! the push sends all of it.
 
+pub(super) mod daemon;
 mod local;
 mod platform;
 mod receiver;
@@ -16,7 +17,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::SyncIoBridge;
 
-pub(super) use self::local::{LocalImage, docker};
+pub(super) use self::daemon::docker;
+pub(super) use self::local::LocalImage;
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::session::Session;
 use crate::client::http::with_query;
@@ -71,6 +73,11 @@ impl Images<'_> {
         self.call(Method::DELETE, "", &[("name", name)], Bytes::new()).await.map(|IgnoredAny| ())
     }
 
+    /// Whether a connected node has the data of a listed image.
+    pub(super) async fn has_data(&self, image: &SharedImage) -> status::Result<bool> {
+        Ok(self.begin(&image.name, &image.id, &[]).await?.is_none())
+    }
+
     /// Pushes an image under its name in Docker, and returns a line that says where it is.
     pub(super) async fn push(&self, name: &str) -> Result<String> {
         self.push_image(name, &LocalImage::inspect(name).await?, None).await
@@ -110,25 +117,32 @@ impl Images<'_> {
         let known = &upload.known_layers;
         let saved = image.export(known).await?;
         let id = &saved.id();
-        let sent = HumanBytes(self.upload(name, saved, &upload).await?);
+        let is_all_there_is = known.is_empty() && saved.is_exported();
 
-        match self.commit(name, id, &upload).await {
-            result if known.is_empty() => Ok(result?),
-            Ok(stored) => {
-                let omitted = image.layers.iter().filter(|layer| known.contains(*layer)).count();
+        let attempt = async {
+            let sent = HumanBytes(self.upload(name, saved, &upload).await?);
+            let stored = self.commit(name, id, &upload).await?;
+
+            let omitted = image.layers.iter().filter(|layer| known.contains(*layer)).count();
+            if omitted > 0 {
                 let all = image.layers.len();
                 notice!("Sent {sent}, because the cluster already has {omitted} of {all} layers.");
-                Ok(stored)
             }
-            // The image that had the layers may have been removed meanwhile, or its copy may be damaged.
-            Err(status) => {
-                notice!("Sending all layers of {name}, because the push failed: {status}");
+            anyhow::Ok(stored)
+        };
+
+        match attempt.await {
+            // The image that had the layers may have been removed meanwhile, or its copy may be damaged. Or
+            // Docker's files are not as expected.
+            Err(error) if !is_all_there_is => {
+                notice!("Sending all layers of {name}, because the push failed: {error:#}");
                 let upload = self.begin(name, id, &[]).await?;
                 if let Some(upload) = &upload {
                     self.upload(name, image.save().await?, upload).await?;
                 }
                 Ok(self.commit(name, id, &upload.unwrap_or_default()).await?)
             }
+            result => result,
         }
     }
 
