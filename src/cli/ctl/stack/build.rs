@@ -2,13 +2,16 @@
 //! user's logins.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
 
-use crate::cli::ctl::images::{self, LocalImage};
+use super::build_batches::Job;
+use crate::cli::ctl::images::{self, LocalImage, daemon};
 use crate::cli::ctl::output::notice;
 use crate::cli::ctl::temp_dir::TempDir;
 use crate::compose::build_options::{Builder, Invocation};
@@ -16,6 +19,9 @@ use crate::compose::project::builds::{Build, BuildInputs};
 use crate::compose::project::model::{Pairs, Service};
 use crate::model::stack::images::{familiar_name, name_with_id, repository, repository_of_build};
 use crate::stdx::ids;
+
+/// From this release on, Docker builds with BuildKit by default.
+const BUILDKIT_RELEASE: u32 = 23;
 
 /// An image that has been built.
 pub(super) struct Built {
@@ -27,7 +33,7 @@ pub(super) struct Built {
 
 /// What the builds of a deployment must know of Docker. The fields are `None` if Docker does not answer.
 pub(super) struct Toolchain {
-    /// The major version of the `docker` command.
+    /// The major version of the daemon if it recommends BuildKit, and otherwise that of the `docker` command.
     release: Option<u32>,
     /// The platform for which Docker builds without `--platform`.
     default_platform: Option<String>,
@@ -35,25 +41,36 @@ pub(super) struct Toolchain {
 
 impl Toolchain {
     pub(super) async fn find() -> Self {
-        let format = "--format={{.Client.Version}} {{.Server.Os}}/{{.Server.Arch}}";
-        let text = images::docker(&["version", format]).await.unwrap_or_default();
+        let release_of = |text: &str| text.split('.').next()?.parse::<u32>().ok();
+
+        // Even an old command takes the daemon's recommendation, so its own version does not matter then.
+        let mut text = daemon::version().await.unwrap_or_default();
+        if release_of(&text) < Some(BUILDKIT_RELEASE) {
+            let format = "--format={{.Client.Version}} {{.Server.Os}}/{{.Server.Arch}}";
+            text = images::docker(&["version", format]).await.unwrap_or_default();
+        }
 
         let chosen = std::env::var("DOCKER_DEFAULT_PLATFORM").ok().filter(|own| !own.is_empty());
         let native = text.split_once(' ').map(|(_, platform)| platform.to_owned());
-        let release = text.split('.').next().and_then(|major| major.parse().ok());
-        Self { release, default_platform: chosen.or(native) }
+        Self { release: release_of(&text), default_platform: chosen.or(native) }
     }
 
-    /// Builds `image` for `node_platform`, such as `linux/arm64`, unless the service has a `platform`.
+    /// Builds for `node_platform`, such as `linux/arm64`, unless the service has a `platform`. If the build
+    /// is not alone, its lines start with the service's name.
     pub(super) async fn build(
         &self,
-        image: &str,
-        service: &Service,
-        build: &Build,
+        job: &Job<'_>,
         node_platform: Option<&str>,
+        is_alone: bool,
     ) -> Result<Built> {
-        let inputs = &build.inputs;
-        let mut builds = Builds { toolchain: self, inputs, node_platform, bases: BTreeMap::new() };
+        let Job { service, build, image, .. } = job;
+        let mut builds = Builds {
+            toolchain: self,
+            inputs: &build.inputs,
+            node_platform,
+            label: (!is_alone).then_some(job.name),
+            bases: BTreeMap::new(),
+        };
         let built = builds.run(repository(image), Some(image), service, build).await;
 
         // The cache keeps the layers of the bases, so the next build that uses them is quick.
@@ -67,9 +84,9 @@ impl Toolchain {
         let built = LocalImage::inspect(&own_name).await?;
         let name = name_with_id(image, built.id.as_str());
         if !built.tags.iter().any(|tag| familiar_name(tag) == familiar_name(&name)) {
-            images::docker(&["tag", "--", &own_name, &name]).await?;
+            daemon::tag(&own_name, &name).await?;
         }
-        images::docker(&["rmi", "--", &own_name]).await?;
+        daemon::untag(&own_name).await?;
         Ok(Built { name, image: built })
     }
 
@@ -84,7 +101,7 @@ impl Toolchain {
         }
 
         let dockerfile = build.dockerfile.as_deref().unwrap_or("Dockerfile");
-        self.release < Some(23)
+        self.release < Some(BUILDKIT_RELEASE)
             || Path::new(&build.context).join(format!("{dockerfile}.dockerignore")).exists()
     }
 }
@@ -94,6 +111,7 @@ struct Builds<'a> {
     toolchain: &'a Toolchain,
     inputs: &'a BuildInputs,
     node_platform: Option<&'a str>,
+    label: Option<&'a str>,
     /// The temporary name of each base that has been built, by its service.
     bases: BTreeMap<&'a str, String>,
 }
@@ -158,7 +176,7 @@ impl<'a> Builds<'a> {
 
         let context = vec!["--".to_owned(), build.context.clone()];
         let arguments = [vec!["build".to_owned()], invocation.options, context].concat();
-        let built = docker(&arguments, &invocation.environment).await;
+        let built = docker(&arguments, &invocation.environment, self.label).await;
         match foreign {
             Some(platform) => built.with_context(|| advice_for_foreign_build(platform))?,
             None => built?,
@@ -184,9 +202,8 @@ async fn find_builder(is_asked_for: bool) -> Builder {
 
 /// Returns the names of all builds of stacks that the local Docker has.
 pub(super) async fn local_builds() -> BTreeSet<String> {
-    let names =
-        images::docker(&["images", "--format={{.Repository}}:{{.Tag}}"]).await.unwrap_or_default();
-    names.lines().filter(|name| repository_of_build(name).is_some()).map(str::to_owned).collect()
+    let names = daemon::names(None).await.unwrap_or_default();
+    names.into_iter().filter(|name| repository_of_build(name).is_some()).collect()
 }
 
 /// Removes those of the `earlier` builds that are older versions of the `current` ones, and are not needed.
@@ -222,7 +239,7 @@ fn foreign_platform<'a>(
     default_platform: Option<&str>,
 ) -> Option<&'a str> {
     let differs = default_platform.is_some() && default_platform != node_platform;
-    node_platform.filter(|_| differs && service.platform.is_none())
+    if differs && service.platform.is_none() { node_platform } else { None }
 }
 
 fn advice_for_foreign_build(platform: &str) -> String {
@@ -235,22 +252,40 @@ fn advice_for_foreign_build(platform: &str) -> String {
 }
 
 pub(super) async fn push(image: &str) -> Result<()> {
-    docker(&["push", "--", image].map(str::to_owned), &Pairs::new()).await
+    docker(&["push", "--", image].map(str::to_owned), &Pairs::new(), None).await
 }
 
-async fn docker(arguments: &[String], environment: &Pairs) -> Result<()> {
+/// Runs `docker`. With a `label`, each line of its output starts with that.
+async fn docker(arguments: &[String], environment: &Pairs, label: Option<&str>) -> Result<()> {
     let mut command = Command::new("docker");
     // An attestation holds the time of the build, and would give an unchanged image a new ID.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdin(Stdio::null());
     command.envs(environment);
     // The classic builder prints its progress there, which would mix with the output of `stack run`.
     command.stdout(std::io::stderr());
+    if label.is_some() {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    }
 
-    let status = command.status().await.context(
+    let mut child = command.spawn().context(
         "cannot run docker: install it, or build the images elsewhere and pass --no-build",
     )?;
+    let label = label.unwrap_or_default();
+    tokio::join!(relay(label, child.stdout.take()), relay(label, child.stderr.take()));
+
+    let status = child.wait().await?;
     ensure!(status.success(), "docker {} failed ({status})", arguments[0]);
     Ok(())
+}
+
+async fn relay(label: &str, output: Option<impl AsyncRead + Unpin>) {
+    let Some(output) = output else { return };
+
+    let mut lines = BufReader::new(output).split(b'\n');
+    while let Ok(Some(line)) = lines.next_segment().await {
+        // The build goes on even if nobody reads its progress.
+        std::io::stderr().write_all(&[label.as_bytes(), b" | ", &line, b"\n"].concat()).ok();
+    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::join_all;
 
 use super::build::{self, Built, Toolchain};
+use super::build_batches::{Job, batches};
 use super::objects::Stack;
 use crate::cli::ctl::images::{Images, LocalImage};
 use crate::cli::ctl::output;
@@ -17,6 +19,9 @@ use crate::model::shared_images::reference::canonical_name;
 use crate::model::shared_images::{ImageId, SharedImage};
 use crate::model::stack::SHARE_IMAGES;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec};
+
+/// The most builds at a time, unless the host has fewer cores. They share its memory with running services.
+const BUILDS_MAX: usize = 4;
 
 /// What a deployment builds, and where the images go.
 pub(super) struct Order<'a> {
@@ -38,6 +43,24 @@ impl Order<'_> {
         let known = self.basis.map(|basis| &basis.status.known_services);
         let is_new = known.is_none_or(|known| !known.contains(&label_value(service)));
         self.is_on_node && is_new && !self.imports
+    }
+
+    /// Whether the stack has this build already, so that the cluster keeps it without another push.
+    fn repeats(&self, service: &str, name: &str) -> bool {
+        let earlier = self.basis.and_then(|basis| basis.spec.builds.get(service));
+        earlier.is_some_and(|earlier| earlier == name)
+    }
+
+    fn jobs(&self, stack: &str) -> Vec<Job<'_>> {
+        let mut jobs = Vec::new();
+        for (name, service) in &self.project.services {
+            if let Some(build) = &service.build
+                && self.services.contains(name)
+            {
+                jobs.push(Job { name, service, build, image: image_name(stack, name, service) });
+            }
+        }
+        jobs
     }
 }
 
@@ -63,11 +86,8 @@ pub(super) struct BuiltImages {
 impl BuiltImages {
     pub(super) async fn build(stack: &Stack<'_>, order: &Order<'_>) -> Result<Self> {
         let project = order.project;
-        let services = project.services.iter().filter(|(name, _)| order.services.contains(*name));
-        let wanted = Vec::from_iter(
-            services.filter_map(|(name, service)| Some((name, service, service.build.as_ref()?))),
-        );
-        if wanted.is_empty() {
+        let jobs = order.jobs(stack.name);
+        if jobs.is_empty() {
             return Ok(Self::default());
         }
 
@@ -85,7 +105,7 @@ impl BuiltImages {
             !are_local || order.is_on_node,
             "this machine is not a node, so the cluster cannot run the images that it builds. {SHARE_IMAGES}"
         );
-        for &(name, service, _) in &wanted {
+        for &Job { name, service, .. } in &jobs {
             let location = project.locate(&["services", name, "build"]);
             ensure!(
                 !order.uses_registries || service.image.is_some(),
@@ -94,18 +114,24 @@ impl BuiltImages {
         }
 
         let mut all = Self { are_local, earlier, ..Self::default() };
-        for (name, service, definition) in wanted {
-            let image = image_name(stack.name, name, service);
-            output::print(&format!("{name}: building {image}\n"))?;
-            let built = toolchain.build(&image, service, definition, platform.as_deref()).await;
-            let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
-            all.names.insert(name.clone(), built.name.clone());
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        for batch in batches(jobs, cores.min(BUILDS_MAX)) {
+            let mut builds = Vec::new();
+            for job in &batch {
+                output::print(&format!("{}: building {}\n", job.name, job.image))?;
+                builds.push(toolchain.build(job, platform.as_deref(), batch.len() == 1));
+            }
 
-            if order.uses_registries {
-                build::push(&image).await?;
-                build::push(&built.name).await?;
-            } else if let Some(stored) = &stored {
-                all.store(&images, stored, order, name, built).await?;
+            for (Job { name, image, .. }, built) in batch.iter().zip(join_all(builds).await) {
+                let built = built.with_context(|| project.locate(&["services", name, "build"]))?;
+                all.names.insert((*name).to_owned(), built.name.clone());
+
+                if order.uses_registries {
+                    build::push(image).await?;
+                    build::push(&built.name).await?;
+                } else if let Some(stored) = &stored {
+                    all.store(&images, stored, order, name, built).await?;
+                }
             }
         }
         Ok(all)
@@ -123,6 +149,13 @@ impl BuiltImages {
         let Built { name, image } = built;
         let canonical = canonical_name(&name);
         let same = stored.iter().find(|other| other.name == canonical);
+
+        if let Some(same) = same
+            && order.repeats(service, &name)
+            && images.has_data(same).await?
+        {
+            return output::print(&format!("{service}: the cluster already has {name}\n"));
+        }
 
         if same.is_none()
             && order.may_start_early(service)

@@ -29,6 +29,7 @@
 //! | `local_node` | finds the node that runs on this machine |
 
 mod build;
+mod build_batches;
 mod built_images;
 mod containers;
 pub(super) mod control;
