@@ -132,13 +132,11 @@ class App(ABC):
 
 
 class Compose(App):
-    uses_classic_builder = False
-
     def command(self, verb: str) -> list[str]:
         command = ["docker-compose", *verb.split()]
         if verb == "up -d" and any("build" in service for service in self.services.values()):
             command.append("--build")
-        return ["env", "DOCKER_BUILDKIT=0", *command] if self.uses_classic_builder else command
+        return command
 
     def containers(self) -> list[Any]:
         return list_containers(f"com.docker.compose.project={self.name}")

@@ -1,14 +1,21 @@
 """The part that builds an image on a base, and runs it on the same host."""
 
+import os
+import re
 import shutil
+import subprocess
+from unittest.mock import patch
 
 from apps import App, Compose, Deployment, new_word
 from bench import QUICK_ROUNDS, Bench
 from deployments import deploy_unchanged
 from files import write_random
-from harness.checks import CheckFailed, require, run
+from harness.checks import run
 from report import BUILD, UNCHANGED
 from waits import Change
+
+# Compose uses BuildKit only through a buildx of this version or later.
+BUILDX_VERSION_MIN = (0, 17)
 
 
 def make_base(bench: Bench) -> str:
@@ -23,19 +30,18 @@ def make_base(bench: Bench) -> str:
     return image
 
 
+def can_compose_use_buildkit() -> bool:
+    answer = subprocess.run(["docker", "buildx", "version"], capture_output=True, text=True, check=False)
+    version = re.search(r"(\d+)\.(\d+)\.\d+", answer.stdout)
+    return version is not None and (int(version[1]), int(version[2])) >= BUILDX_VERSION_MIN
+
+
 def warm_up(compose: Compose) -> None:
     """A builder's own start, and its first look at the base, must not count for the program that goes first."""
     context = compose.directory / "context"
     (context / "line").write_text("warm-up\n")
-    run("sh", "-c", 'DOCKER_BUILDKIT=1 docker build --quiet "$0" || docker build --quiet "$0"', context)
-
-    try:
-        compose.run("build")
-    except CheckFailed as error:
-        require("requires buildx" in str(error), str(error))
-        print("RESULT this buildx is too old for Compose, which therefore uses the classic builder")
-        compose.uses_classic_builder = True
-        compose.run("build")
+    run("docker", "build", "--quiet", context)
+    compose.run("build")
 
 
 def build(app: App, change: Change) -> Deployment:
@@ -49,7 +55,10 @@ def builds(bench: Bench) -> None:
     base = make_base(bench)
     bench.input = f"{bench.size.image_megabytes:,} MB"
 
-    with bench.temporary_pair("build") as pair:
+    has_buildkit = can_compose_use_buildkit()
+    print(f"RESULT both programs build with {'BuildKit' if has_buildkit else 'the classic builder'}")
+
+    with patch.dict(os.environ, DOCKER_BUILDKIT=str(int(has_buildkit))), bench.temporary_pair("build") as pair:
         for app in pair:
             (app.directory / "context").mkdir()
             (app.directory / "context/Dockerfile").write_text(f"FROM {base}\nCOPY line /line\n")
