@@ -56,6 +56,7 @@ pub(crate) const TRIAL: &str = "clusterd.io/trial";
 pub(crate) const TRIAL_HEALTHY: &str = "healthy";
 /// How long a container that has never crashed runs before it can pass its [`TRIAL`].
 const FIRST_TRIAL: Duration = Duration::from_secs(10);
+const TRIAL_AFTER_CRASH: Duration = Duration::from_secs(20);
 const LONGEST_TRIAL: Duration = Duration::from_secs(60);
 /// The number of ports of a [`TRIAL`] that are checked.
 pub(crate) const TRIAL_PORTS_MAX: usize = 32;
@@ -183,10 +184,12 @@ pub(crate) fn dns_servers(text: &str) -> impl Iterator<Item = IpAddr> {
     text.split(',').filter_map(|entry| entry.trim().parse().ok()).take(DNS_SERVERS_MAX)
 }
 
-/// Returns how long a container must run to pass its [`TRIAL`]. Each crash adds to that, or a version that
-/// keeps crashing would pass with the first run that happens to be slow.
-pub(crate) fn trial_duration(restarts: u32) -> Duration {
-    FIRST_TRIAL.saturating_mul(restarts.saturating_add(1)).min(LONGEST_TRIAL)
+/// Returns how long a container must run to pass its [`TRIAL`]. If it has crashed, `crashed_for` is the time
+/// from its first run to this one. That time is added, or a version that keeps crashing would pass with the
+/// first run that happens to be slow.
+pub(crate) fn trial_duration(crashed_for: Option<Duration>) -> Duration {
+    crashed_for
+        .map_or(FIRST_TRIAL, |time| TRIAL_AFTER_CRASH.saturating_add(time).min(LONGEST_TRIAL))
 }
 
 /// Parses the value of [`TRIAL`], without the entries that are no port.
@@ -301,8 +304,10 @@ mod tests {
     }
 
     #[test]
-    fn each_crash_makes_the_trial_longer_up_to_a_minute() {
-        assert_eq!([0, 1, 4, u32::MAX].map(|it| trial_duration(it).as_secs()), [10, 20, 50, 60]);
+    fn the_time_of_crashes_makes_the_trial_longer_up_to_a_minute() {
+        let times = [None, Some(0), Some(3), Some(41), Some(u64::MAX)];
+        let trials = times.map(|seconds| trial_duration(seconds.map(Duration::from_secs)));
+        assert_eq!(trials.map(|trial| trial.as_secs()), [10, 20, 23, 60, 60]);
     }
 
     #[test]

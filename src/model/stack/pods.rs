@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition};
 
-use crate::object::annotations::{ENDED, RESTART, Restart, STACK_LABEL, TRIAL, TRIAL_HEALTHY};
+use crate::object::annotations::{
+    ENDED, RESTART, Restart, STACK_LABEL, TRIAL, TRIAL_HEALTHY, trial_duration,
+};
 pub(crate) use crate::object::lifecycle::Health;
 use crate::object::lifecycle::{
     HEALTHY_CONDITION, Interruption, POST_START_FAILED_CONDITION, PRE_START_PREFIX,
@@ -79,9 +81,28 @@ pub(crate) fn restart_count(pod: &Pod) -> u32 {
 
 /// Like [`restart_count`], for any container of the pod.
 pub(crate) fn unrequested_restarts(pod: &Pod, container: &ContainerStatus) -> u32 {
+    container.restart_count.unsigned_abs().saturating_sub(last_requested_run(pod, &container.name))
+}
+
+/// Returns the restart count of the run that a request has started last. The first run counts as requested.
+pub(crate) fn last_requested_run(pod: &Pod, container: &str) -> u32 {
     let interruptions = interruption(pod).into_iter().chain(last_interruption(pod));
-    let first = interruptions.map(|interruption| interruption.next_run(&container.name)).max();
-    container.restart_count.unsigned_abs().saturating_sub(first.unwrap_or(0))
+    interruptions.map(|interruption| interruption.next_run(container)).max().unwrap_or(0)
+}
+
+/// Returns how long the trial of the running container lasts at most. The status does not tell when the first
+/// run began, so the time of its crashes is counted from the pod's start.
+pub(crate) fn longest_trial(pod: &Pod) -> Duration {
+    if restart_count(pod) == 0 {
+        return trial_duration(None);
+    }
+
+    let since_pod_start = || {
+        let run = container(pod)?.state.as_ref()?.running.as_ref()?.started_at.as_ref()?;
+        let pod_start = pod.status.as_ref()?.start_time.as_ref()?;
+        run.0.duration_since(pod_start.0).try_into().ok()
+    };
+    trial_duration(Some(since_pod_start().unwrap_or(Duration::MAX)))
 }
 
 /// Whether somebody has asked that the pod's container stays stopped.

@@ -95,6 +95,7 @@ impl Worker {
                 id: container.id.clone(),
                 address: self.probe_pod_ip(),
                 age: age.try_into().unwrap_or(Duration::ZERO),
+                crashed_for: None,
             },
             role,
             reported: self.reported_health(running),

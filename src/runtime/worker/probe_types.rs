@@ -64,4 +64,6 @@ pub struct ProbeTarget {
     pub address: Option<IpAddr>,
     /// The time since the container started.
     pub age: Duration,
+    /// The time from the container's first run to this one, if it has crashed.
+    pub crashed_for: Option<Duration>,
 }

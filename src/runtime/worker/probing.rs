@@ -63,6 +63,7 @@ impl Worker {
                     id: container.id.clone(),
                     address: self.probe_pod_ip(),
                     age: age.try_into().unwrap_or(Duration::ZERO),
+                    crashed_for: self.time_of_crashes(unit.name()),
                 };
                 let guard = self.start_prober(kind, subject);
                 self.probers.insert(key, guard);

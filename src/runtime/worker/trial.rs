@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::probe_types::{ProbeKind, ProbeTarget};
 use super::status::TrueCondition;
-use super::{http_get, probes};
+use super::{Worker, http_get, plan, probes};
 use crate::model::stack::pods;
 use crate::object::annotations::{TRIAL, trial_duration, trial_ports};
 use crate::reconcile::Object as _;
@@ -44,7 +44,7 @@ pub(super) async fn wait_until_passed(host: &Host, subject: &ProbeTarget) {
         return;
     }
 
-    tokio::time::sleep(trial_duration(earlier_runs(subject)).saturating_sub(subject.age)).await;
+    tokio::time::sleep(trial_duration(subject.crashed_for).saturating_sub(subject.age)).await;
 
     for port in trial_ports(pod.annotation(TRIAL).unwrap_or_default()) {
         if accepts_connections(subject, port).await {
@@ -59,12 +59,17 @@ pub(super) async fn wait_until_passed(host: &Host, subject: &ProbeTarget) {
     }
 }
 
-/// Returns how often the container has run before. The pod's status may still describe the previous run.
-fn earlier_runs(subject: &ProbeTarget) -> u32 {
-    let Some(status) = subject.model.old_status(subject.unit.name()) else { return 0 };
-    let is_of_previous_run =
-        status.container_id.as_ref().is_some_and(|id| !id.ends_with(&subject.id));
-    status.restart_count.unsigned_abs() + u32::from(is_of_previous_run)
+impl Worker {
+    /// Returns the time from a container's first run to its newest, if it has crashed. The runs before a
+    /// restart on request do not count, and neither do those that Docker no longer has.
+    pub(super) fn time_of_crashes(&self, name: &str) -> Option<Duration> {
+        let requested = pods::last_requested_run(&self.model.pod, name);
+        let runs = self.attempts.get(name)?;
+        let newest = runs.last().filter(|run| plan::attempt_of(run) > requested)?;
+        let first = runs.iter().find(|run| plan::attempt_of(run) >= requested)?;
+
+        Some(newest.created_at.duration_since(first.created_at).try_into().unwrap_or_default())
+    }
 }
 
 async fn accepts_connections(subject: &ProbeTarget, port: u16) -> bool {

@@ -12,7 +12,7 @@ use crate::model::stack::operation::stop_mark;
 use crate::model::stack::pods::{self, Counts, Health, condition_of, has_condition};
 use crate::model::stack::restarts;
 use crate::model::stack::schedule::is_scheduled;
-use crate::object::annotations::{Restart, TRIAL, trial_duration, trial_ports};
+use crate::object::annotations::{Restart, TRIAL, trial_ports};
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::{Value, meta, time};
 use crate::reconcile::Object;
@@ -276,7 +276,7 @@ impl Planner<'_> {
 
         let ports =
             Vec::from_iter(trial_ports(pod.annotation(TRIAL)?).map(|port| port.to_string()));
-        let expected = trial_duration(pods::restart_count(pod)) + REPORT_DELAY;
+        let expected = pods::longest_trial(pod) + REPORT_DELAY;
         if ports.is_empty() || !self.has_run_for(pod, expected) {
             return None;
         }
