@@ -22,7 +22,7 @@ use crate::runtime::Host;
 
 /// The pod condition that is true once the pod has been ready.
 const PASSED: &str = "clusterd.io/TrialPassed";
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a probe stands for the trial. The API accepts no probe without a handler, so only the node adds
