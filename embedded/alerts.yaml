@@ -7,14 +7,14 @@
 groups:
 - name: clusterd
   rules:
-  # A stack's service that fails after 10 seconds or more is restarted at once, without a CrashLoopBackOff. The codes
-  # 137 and 143 follow a restart on request.
+  # A stack's service that fails after 10 seconds or more is restarted at once, without a CrashLoopBackOff.
   - alert: KubePodCrashLooping
     expr: >-
       (max by (namespace, pod, container)
       (max_over_time(kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}[5m])) >= 1
       and on (namespace, pod, container) kube_pod_container_status_restarts_total >= 3
-      or max by (namespace, pod, container) (kube_pod_container_status_last_terminated_exitcode != 0 != 137 != 143)
+      or max by (namespace, pod, container) (kube_pod_container_status_last_terminated_exitcode != 0)
+      and on (namespace, pod, container) kube_pod_container_status_unrequested_restarts >= 3
       and on (namespace, pod, container) changes(kube_pod_container_status_restarts_total[15m]) >= 3
       and on (namespace, pod, container) changes(kube_pod_container_status_restarts_total[5m]) > 0)
       unless on (namespace, pod) kube_pod_container_status_waiting_reason{reason="Stopped"}

@@ -10,6 +10,7 @@ use super::kind::{
     FamilyVisitor, Kind, Label, Objects, Priority, Samples, bool_label, identifying_labels, text,
     unix_seconds,
 };
+use crate::model::stack::pods::unrequested_restarts;
 use crate::reconcile::{CachedPod, MetadataRef, Object};
 
 const PHASES: [&str; 5] = ["Pending", "Succeeded", "Failed", "Unknown", "Running"];
@@ -97,6 +98,11 @@ pub(super) static PODS: Kind<Pod> = Kind {
         ("container_status_restarts_total", "Number of a container's restarts.", |pod, samples| {
             add_values(samples, statuses(pod), |it| Some(it.restart_count.into()));
         }),
+        (
+            "container_status_unrequested_restarts",
+            "Restarts since the last start on request, if the last run ended by itself.",
+            add_unrequested_restarts,
+        ),
         ("container_status_running", "Whether a container is running.", |pod, samples| {
             add_values(samples, statuses(pod), |it| {
                 Some(it.state.as_ref()?.running.is_some().into())
@@ -219,6 +225,20 @@ fn end_of(state: &Option<ContainerState>) -> Option<&ContainerStateTerminated> {
 
 fn waiting_reason(status: &ContainerStatus) -> Option<&str> {
     status.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
+}
+
+/// Leaves out a container whose last run has ended with its sandbox. The node stops such a container, for
+/// example when the service whose network it has joined is restarted.
+fn add_unrequested_restarts(pod: &Pod, samples: &mut Samples<'_>) {
+    let sandbox = condition(pod, "PodReadyToStartContainers");
+    let sandbox_change = sandbox.and_then(|sandbox| unix_seconds(&sandbox.last_transition_time));
+
+    for status in statuses(pod) {
+        let ended = end_of(&status.last_state).and_then(|run| unix_seconds(&run.finished_at));
+        if ended > sandbox_change {
+            samples.add(&[("container", &status.name)], unrequested_restarts(pod, status));
+        }
+    }
 }
 
 fn add_values(

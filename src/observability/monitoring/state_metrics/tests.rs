@@ -86,6 +86,31 @@ fn a_crashing_pod_has_its_reasons_restarts_and_requests() {
 }
 
 #[test]
+fn restarts_on_request_or_with_a_new_sandbox_are_no_unrequested_restarts() {
+    let count = |condition: serde_json::Value| {
+        let status = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 5,
+            "lastState": {"terminated": {"exitCode": 143, "finishedAt": "2026-01-01T00:10:00Z"}}});
+        let pod = json!({"metadata": {"namespace": "n", "name": "p", "uid": "u"},
+            "status": {"containerStatuses": [status], "conditions": [condition]}});
+
+        let text = render(&pods::PODS, pod);
+        let name = "kube_pod_container_status_unrequested_restarts{";
+        let line = text.lines().find(|line| line.starts_with(name))?;
+        line.rsplit(' ').next()?.parse::<u32>().ok()
+    };
+    let sandbox_since = |time: &str| {
+        json!({"type": "PodReadyToStartContainers", "status": "True",
+            "lastTransitionTime": time})
+    };
+    let restarted = json!({"type": crate::object::lifecycle::RESTARTED_CONDITION, "status": "True",
+        "message": r#"{"runs": {"c": 4}}"#});
+
+    assert_eq!(count(sandbox_since("2026-01-01T00:00:00Z")), Some(5));
+    assert_eq!(count(sandbox_since("2026-01-01T00:10:00Z")), None);
+    assert_eq!(count(restarted), Some(0));
+}
+
+#[test]
 fn a_count_that_the_api_leaves_out_is_zero() {
     let deployment = json!({"metadata": {"namespace": "n", "name": "d"},
         "spec": {"replicas": 2, "selector": {}, "template": {}}, "status": {"replicas": 2}});

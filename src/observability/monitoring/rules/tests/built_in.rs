@@ -182,3 +182,25 @@ async fn restarts_do_not_prolong_the_alert_of_a_removed_stack() {
     rules.at(9 * 60).await;
     assert!(rules.states().is_empty());
 }
+
+/// Returns whether an alert fires for a container that is restarted each minute, without a back-off.
+async fn restarts_fire(exit_code: u8, unrequested: &str) -> bool {
+    let series = |name: &str, values: &str| {
+        let labels = r#"namespace="n", pod="p", container="c""#;
+        format!("kube_pod_container_status_{name}{{{labels}}} {values}")
+    };
+    let restarts = series("restarts_total", "0+1x20");
+    let code = series("last_terminated_exitcode", &format!("{exit_code}x20"));
+    let unrequested = series("unrequested_restarts", unrequested);
+
+    firing_minutes(&[&restarts, &code, &unrequested]).await.contains(&10)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_that_keeps_failing_fires_with_any_exit_code_unless_it_was_asked_to_restart() {
+    for code in [1, 137, 143] {
+        assert!(restarts_fire(code, "0+1x20").await, "{code}");
+        assert!(!restarts_fire(code, "0x20").await, "{code}");
+    }
+    assert!(!restarts_fire(0, "0+1x20").await);
+}
