@@ -140,8 +140,9 @@ impl FakeEngine {
         self.state.lock().unreachable = unreachable;
     }
 
-    /// Blocks calls of one engine operation ("list", "stop", "remove" or "exec_exit") until
-    /// [`Self::release`]. A blocked list returns the containers as they were when it was called.
+    /// Blocks calls of one engine operation ("list", "start", "stop", "remove" or "exec_exit") until
+    /// [`Self::release`]. A blocked list returns the containers as they were when it was called. As in
+    /// Docker, a blocked start also blocks the inspection of its container.
     pub fn hold(&self, operation: &'static str) {
         self.blocked.send_replace(operation);
     }
@@ -310,6 +311,11 @@ impl ContainerEngine for FakeEngine {
     }
 
     async fn inspect(&self, id: &str) -> Result<Container> {
+        let state = self.state.lock().containers.get(id).map(|entry| entry.1.state.clone());
+        if state == Some(State::Created) {
+            self.wait_while_blocked("start").await;
+        }
+
         let host = self.lock_state_if_reachable()?;
         host.containers.get(id).map(|entry| entry.1.clone()).ok_or_else(|| not_found(id))
     }
@@ -358,6 +364,7 @@ impl ContainerEngine for FakeEngine {
     }
 
     async fn start(&self, id: &str) -> Result<()> {
+        self.wait_while_blocked("start").await;
         let event = {
             let mut host = self.lock_state_if_reachable()?;
             let now = self.clock.now();

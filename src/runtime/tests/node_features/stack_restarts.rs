@@ -66,3 +66,30 @@ async fn a_deleted_service_does_not_wait_for_the_removal_of_its_sandbox() {
     fixture.wait_until(|fixture| fixture.engine.containers().is_empty()).await;
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_container_whose_start_outlasts_a_restart_of_clusterd_is_kept() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = start_service(&fixture).await;
+
+    fixture.engine.hold("start");
+    fixture.engine.exit(&fixture.container_of("worker").unwrap(), 1);
+    fixture.wait_until(|fixture| fixture.engine.waiting() > 0).await;
+    let mut containers = fixture.engine.containers().into_values().map(|(_, container)| container);
+    let starting = containers.find(|container| container.state == State::Created).unwrap().id;
+
+    host.tasks.shutdown().await;
+    let host = fixture.start_node_with_flags("");
+    sleep_seconds(5).await;
+
+    // Docker finishes the start that the first process has asked for.
+    fixture.engine.release();
+    fixture.engine.start(&starting).await.unwrap();
+    sleep_seconds(5).await;
+
+    assert_eq!(fixture.container_of("worker"), Some(starting));
+    let pod = fixture.wait_for_pod("worker", |pod| pod_phase(pod) == "Running").await;
+    assert_eq!(first_container_status(&pod)["restartCount"], 1);
+    assert_eq!(first_container_status(&pod)["ready"], true);
+    host.tasks.shutdown().await;
+}
