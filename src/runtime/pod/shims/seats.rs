@@ -39,7 +39,7 @@ impl Workload {
         };
 
         // A Deployment names each ReplicaSet after itself and the hash.
-        let hash = pod.label(POD_TEMPLATE_HASH).filter(|_| owner.kind == "ReplicaSet");
+        let hash = if owner.kind == "ReplicaSet" { pod.label(POD_TEMPLATE_HASH) } else { None };
         let name = match hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-')) {
             Some(deployment) => format!("Deployment/{deployment}"),
             None => format!("{}/{}", owner.kind, owner.name),
@@ -181,8 +181,10 @@ impl Seats {
 
     /// Returns the lock that the start of a sandbox needs, unless the shim is known to run.
     pub fn first_start(&self, group: &str) -> Option<Arc<tokio::sync::Mutex<()>>> {
-        let is_up = self.pods.values().any(|seat| seat.group == group && seat.sandbox.is_some());
-        self.shims.get(group).filter(|_| !is_up).map(|shim| shim.first_start.clone())
+        if self.pods.values().any(|seat| seat.group == group && seat.sandbox.is_some()) {
+            return None;
+        }
+        self.shims.get(group).map(|shim| shim.first_start.clone())
     }
 }
 

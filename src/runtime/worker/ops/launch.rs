@@ -103,7 +103,7 @@ impl StartContainerOperation {
         // The OCI runtime, which would remove the cgroup, may not have run. But after a timeout, Docker can
         // still start the container, which then needs its limits.
         let has_exited = plan::exit_code(failed.container.as_deref()).is_some();
-        if let Some(cgroup) = cgroup.filter(|_| has_exited) {
+        if has_exited && let Some(cgroup) = cgroup {
             or_log(tokio::fs::remove_dir(&cgroup).await, &cgroup);
         }
         Err(failed)

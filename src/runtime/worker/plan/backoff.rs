@@ -59,7 +59,7 @@ pub(super) fn back_off_as_docker(
     now: Timestamp,
 ) -> Result<RestartBackoff, (Duration, Timestamp)> {
     let was_good = started_at.is_some_and(|started_at| started_at + GOOD_RUN <= finished_at);
-    let delay = known.filter(|_| !was_good).map_or(FIRST_DELAY, |known| known.delay);
+    let delay = if was_good { FIRST_DELAY } else { known.map_or(FIRST_DELAY, |known| known.delay) };
 
     // An exit lies in the future if the clock has been set back since.
     let until = finished_at + delay;

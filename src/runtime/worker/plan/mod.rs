@@ -333,10 +333,11 @@ fn back_off_after(
     let name = exit.unit.name();
     let last = newest(state.attempts, name);
     let has_new_image = last.is_some_and(|one| is_outdated(exit.unit, one));
-    let known = state.restarts.get(name).filter(|_| !has_new_image).copied();
+    let known = if has_new_image { None } else { state.restarts.get(name).copied() };
 
-    let Some(last) = last.filter(|_| is_service(state.model, exit.unit)) else {
-        return back_off(known, exit.finished_at, state.now);
+    let last = match last {
+        Some(last) if is_service(state.model, exit.unit) => last,
+        _ => return back_off(known, exit.finished_at, state.now),
     };
 
     // A run that a failed health check has ended resets nothing, so that it leads to a crash loop's alert.
