@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -268,14 +268,12 @@ impl Allocator {
         Ok(())
     }
 
+    /// Does not sync the file. Only a crash of the host could lose or damage it. That also removes the pod's
+    /// link, and [`Self::open`] deletes the file of an address without a link.
     fn write_lease_file(&self, path: &Path, lease: &PodLease) -> io::Result<()> {
         let temp_path = self.directory.join(".new");
-        let mut file = fs::File::create(&temp_path)?;
-        file.write_all(&serde_json::to_vec(lease)?)?;
-        file.sync_data()?;
-
-        fs::rename(&temp_path, path)?;
-        fs::File::open(&self.directory)?.sync_data()
+        fs::write(&temp_path, serde_json::to_vec(lease)?)?;
+        fs::rename(&temp_path, path)
     }
 }
 
