@@ -37,7 +37,7 @@ pub(in crate::runtime) const SHARED_MEMORY: &str = "/dev/shm";
 /// The reason of the event, and of the state of a container, while a pod waits for an owner.
 pub(in crate::runtime) const WAITING_REASON: &str = "WaitingForService";
 /// The files in a pod's directory that belong to its network.
-const NETWORK_FILES: [&str; 2] = ["etc-hosts", "resolv.conf"];
+pub(in crate::runtime) const NETWORK_FILES: [&str; 2] = ["etc-hosts", "resolv.conf"];
 /// How long a pod that is asked to leave may take beyond its grace period.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 const POLLING: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));

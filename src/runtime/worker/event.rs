@@ -10,6 +10,7 @@ use super::status::Waiting;
 use crate::object::Status;
 use crate::reconcile::CacheEntry;
 use crate::runtime::engine::{Container, EngineEvent};
+use crate::runtime::pod::placement::Placement;
 use crate::runtime::volumes::Volumes;
 
 /// An input to a pod worker.
@@ -34,6 +35,13 @@ pub enum Event {
         kind: ProbeKind,
         /// Whether the probe now succeeds.
         good: bool,
+    },
+    /// The setup has created the pod's first sandbox, and goes on to start it.
+    SandboxCreated {
+        /// The new sandbox.
+        sandbox: Box<CreatedSandbox>,
+        /// The host paths of the pod's volumes.
+        volumes: Volumes,
     },
     /// An asynchronous operation has finished.
     Done(OperationResult),
@@ -76,6 +84,13 @@ pub enum OperationResult {
     /// An operation was dropped without a result, by a panic or by shutdown. Holds the key that
     /// identifies the operation.
     Lost(String),
+}
+
+/// A sandbox that may not run yet.
+#[derive(Debug)]
+pub struct CreatedSandbox {
+    pub(super) id: String,
+    pub(super) placement: Placement,
 }
 
 /// The result of a successful pod setup.

@@ -7,7 +7,8 @@
 //!
 //! - Nothing is planned before the pod's containers have been listed. So a restarted process adopts them,
 //!   and starts none twice. Its restart backoffs begin anew.
-//! - Nothing is planned during a setup or a teardown, or for a container that is starting or stopping.
+//! - Nothing is planned during a setup or a teardown, or for a container that is starting or stopping. A
+//!   stack's container may be created during the setup, but starts only after it (`ops::early`).
 //! - The network and the volumes are released only when no container runs or is starting.
 //! - The worker deletes the Pod only after that, and by UID, so never a later one of the same name.
 //!
@@ -211,6 +212,7 @@ pub struct Worker {
     /// The last status patch, with the revision of the pod that it was sent for.
     last_patch: Option<(u64, Value)>,
     cancel_starts: CancellationToken,
+    early_start: Option<ops::early::EarlyStart>,
     /// The grace period in seconds. It only shrinks while the pod is stopping.
     grace: i64,
     waiting_sidecars: kill::WaitingSidecars,
@@ -238,7 +240,6 @@ impl Worker {
 
         let (resize, allocated) = ResizeState::from_status(pod.object);
         let model = Arc::new(PodModel::new(allocated));
-        let first_seen = kubelet.clock.now();
         let grace = model.grace_seconds();
         // If any container was ever created, the pod had a sandbox, even if both have since been removed
         // from the container engine.
@@ -246,6 +247,7 @@ impl Worker {
 
         let mut worker = Self {
             registration: Registration::new(&kubelet.workers, model.pod.uid()),
+            first_seen: kubelet.clock.now(),
             is_admission_done: false,
             resize,
             termination: None,
@@ -257,7 +259,6 @@ impl Worker {
             model,
             revision: pod.at,
             gone: false,
-            first_seen,
             sandbox: None,
             next_sandbox_attempt: u32::from(had_sandbox),
             sandbox_id: None,
@@ -285,6 +286,7 @@ impl Worker {
             write_retry_at: None,
             last_patch: None,
             cancel_starts: CancellationToken::new(),
+            early_start: None,
             grace,
             waiting_sidecars: kill::WaitingSidecars::new(BTreeSet::new()),
             ended: false,
@@ -426,6 +428,7 @@ impl Worker {
                 });
             }
             Event::Probe { id, kind, good } => self.handle_probe_result(&id, kind, good),
+            Event::SandboxCreated { sandbox, volumes } => self.start_early(*sandbox, volumes),
             Event::Done(done) => self.handle_operation_result(done),
         }
     }
@@ -489,6 +492,7 @@ impl Worker {
         self.retry_at.retain(|_, until| *until > now);
         self.write_retry_at.take_if(|until| *until <= now);
         let resize_retry = self.sync_resize(now);
+        self.settle_early_start();
 
         let state = PodState {
             model: &self.model,

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, ReadySandbox, one_writer, plan};
+use super::event::CreatedSandbox;
+use super::ops::early;
+use super::{Mailbox, RETRY, ReadySandbox, one_writer, plan};
 use crate::client::{Target, WriteOptions};
 use crate::object::container_settings::{ContainerSettings, SharedNamespace};
 use crate::object::rehearsal::RUN_UNCONFINED;
@@ -160,6 +163,8 @@ pub(super) struct SandboxRequest {
     pub limits: CgroupLimits,
     /// The name and the id of each container that has run.
     pub last_runs: Vec<(String, String)>,
+    /// The worker, if it may create the pod's container while a new sandbox starts.
+    pub announce_to: Option<Mailbox>,
 }
 
 /// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
@@ -171,7 +176,68 @@ pub(super) async fn set_up_pod(
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, SetupError> {
     let is_adopted = plan::is_running(request.existing.as_ref());
+    check_network(kubelet, model, is_adopted)?;
 
+    rescue::park(kubelet, model, &request.last_runs).await.map_err(SetupError::Data)?;
+    if !is_adopted {
+        one_writer::wait_for_predecessors(kubelet, model, stop)
+            .await
+            .ok_or(SetupError::Terminating)?;
+    }
+
+    // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
+    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
+    match is_adopted {
+        true => rescue::protect_running(kubelet, model, stop),
+        false => Box::pin(wait_for_host_paths(kubelet, model, stop)).await?,
+    }
+    devices::prepare_claims(kubelet, model, is_adopted, stop).await?;
+
+    let announce_to = request.announce_to.clone();
+    let (on_created, created) = oneshot::channel();
+    let mounts = async {
+        let prepared = match wait_for_sources(kubelet, model, credentials.as_deref(), stop).await {
+            Ok(()) => prepare_volumes(kubelet, model, &[], credentials.clone()).await,
+            Err(error) if stop.is_cancelled() => return Err(error),
+            Err(error) => Err(error),
+        };
+        let mut prepared = prepared.inspect_err(|error| {
+            kubelet.pod_event(model, EventType::Warning, "FailedMount", error.to_string());
+        })?;
+
+        prepared.volumes.extend(managed);
+        if let Some(mailbox) = &announce_to {
+            let pod_dir = kubelet.config.pod_dir(model.pod.uid());
+            early::announce(mailbox, created, &pod_dir, prepared.volumes.clone()).await;
+        }
+        Ok(prepared)
+    };
+    let sandbox = async {
+        let created = ensure_sandbox(kubelet, model, request, on_created, stop).await;
+        created.inspect_err(|error| {
+            // Do not emit a failure Event for a terminating pod.
+            if !stop.is_cancelled() {
+                let message = format!("Failed to create pod sandbox: {error}");
+                kubelet.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
+            }
+        })
+    };
+    let (mounts, sandbox) = tokio::join!(mounts, sandbox);
+
+    let PreparedVolumes { mut volumes, renew } = mounts?;
+    let AttachedSandbox { container, addresses } = sandbox?;
+
+    let shared_memory = Joined::of_sandbox(&container).shared_memory;
+    volumes.extend(shared_memory.map(|path| (SHARED_MEMORY.to_owned(), path)));
+
+    if !keeps_network_files(kubelet, model, is_adopted).await {
+        write_pod_network_files(kubelet, model, &addresses).await.map_err(SetupError::Files)?;
+    }
+    Ok(ReadySandbox { sandbox: container, addresses, volumes, renew })
+}
+
+/// Fails if the node's network is not ready for the pod, or cannot confine it.
+fn check_network(kubelet: &Kubelet, model: &PodModel, is_adopted: bool) -> Result<(), SetupError> {
     if kubelet.network.is_confined()
         && model.host_network()
         && model.pod.annotation(RUN_UNCONFINED) != Some("true")
@@ -189,55 +255,7 @@ pub(super) async fn set_up_pod(
         kubelet.pod_event(model, EventType::Warning, "NetworkNotReady", reason.clone());
         return Err(SetupError::Network(anyhow::anyhow!(reason)));
     }
-
-    rescue::park(kubelet, model, &request.last_runs).await.map_err(SetupError::Data)?;
-    if !is_adopted {
-        one_writer::wait_for_predecessors(kubelet, model, stop)
-            .await
-            .ok_or(SetupError::Terminating)?;
-    }
-
-    // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
-    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
-    match is_adopted {
-        true => rescue::protect_running(kubelet, model, stop),
-        false => Box::pin(wait_for_host_paths(kubelet, model, stop)).await?,
-    }
-    devices::prepare_claims(kubelet, model, is_adopted, stop).await?;
-
-    let mounts = async {
-        let prepared = match wait_for_sources(kubelet, model, credentials.as_deref(), stop).await {
-            Ok(()) => prepare_volumes(kubelet, model, &[], credentials.clone()).await,
-            Err(error) if stop.is_cancelled() => return Err(error),
-            Err(error) => Err(error),
-        };
-        prepared.inspect_err(|error| {
-            kubelet.pod_event(model, EventType::Warning, "FailedMount", error.to_string());
-        })
-    };
-    let sandbox = async {
-        let created = ensure_sandbox(kubelet, model, request, stop).await;
-        created.inspect_err(|error| {
-            // Do not emit a failure Event for a terminating pod.
-            if !stop.is_cancelled() {
-                let message = format!("Failed to create pod sandbox: {error}");
-                kubelet.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
-            }
-        })
-    };
-    let (mounts, sandbox) = tokio::join!(mounts, sandbox);
-
-    let PreparedVolumes { mut volumes, renew } = mounts?;
-    volumes.extend(managed);
-    let AttachedSandbox { container, addresses } = sandbox?;
-
-    let shared_memory = Joined::of_sandbox(&container).shared_memory;
-    volumes.extend(shared_memory.map(|path| (SHARED_MEMORY.to_owned(), path)));
-
-    if !keeps_network_files(kubelet, model, is_adopted).await {
-        write_pod_network_files(kubelet, model, &addresses).await.map_err(SetupError::Files)?;
-    }
-    Ok(ReadySandbox { sandbox: container, addresses, volumes, renew })
+    Ok(())
 }
 
 /// Waits while a stack's bound directory is missing or being restored. The setup would create an empty one.
@@ -263,6 +281,7 @@ async fn ensure_sandbox(
     kubelet: &Kubelet,
     model: &PodModel,
     request: SandboxRequest,
+    on_created: oneshot::Sender<CreatedSandbox>,
     stop: &CancellationToken,
 ) -> Result<AttachedSandbox, SetupError> {
     let SandboxRequest { attempt, existing, limits, .. } = request;
@@ -291,13 +310,13 @@ async fn ensure_sandbox(
                 permit = kubelet.turns.sandbox() => permit,
                 () = stop.cancelled() => return Err(SetupError::Terminating),
             };
-            let create = permit.run(create_sandbox(kubelet, model, attempt, &placement, &joined));
+            let create = create_sandbox(kubelet, model, attempt, &placement, &joined, on_created);
             let prepare_network = async {
                 if has_pod_network {
                     prepared = kubelet.network.prepare(&pod).await;
                 }
             };
-            let (created, ()) = tokio::join!(create, prepare_network);
+            let (created, ()) = tokio::join!(permit.run(create), prepare_network);
             (created.inspect_err(|_| kubelet.cgroups.forget_driver())?, true)
         }
     };
@@ -381,6 +400,7 @@ async fn create_sandbox(
     attempt: u32,
     placement: &Placement,
     joined: &Joined,
+    on_created: oneshot::Sender<CreatedSandbox>,
 ) -> Result<Container, EngineError> {
     let spec_for = |placement: &Placement| {
         let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
@@ -391,6 +411,8 @@ async fn create_sandbox(
 
     let spec = spec_for(placement);
     let mut id = create_sandbox_container(kubelet, model, attempt, &spec).await?;
+    // Nobody listens unless the pod's container is created early.
+    on_created.send(CreatedSandbox { id: id.clone(), placement: placement.clone() }).ok();
     let outcome = kubelet.shims.start_sandbox(&*kubelet.engine, model, &spec, &id).await?;
 
     if outcome == StartOutcome::Stuck {
@@ -665,14 +687,28 @@ mod tests {
         let model = pod_model_from_spec(json!({"containers": [{"name": "main"}]}));
         let stop = CancellationToken::new();
         let limits = CgroupLimits::for_pod(&model, None);
-        let request =
-            |attempt, existing| SandboxRequest { attempt, existing, limits, last_runs: Vec::new() };
-        let sandbox =
-            ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap().container;
+        let request = |attempt, existing| SandboxRequest {
+            attempt,
+            existing,
+            limits,
+            last_runs: Vec::new(),
+            announce_to: None,
+        };
+        let sandbox = ensure_sandbox(&host, &model, request(0, None), oneshot::channel().0, &stop)
+            .await
+            .unwrap()
+            .container;
         Arc::get_mut(&mut host.host).unwrap().network = Arc::new(FailingNetwork);
         for (attempt, existing) in [(0, Some(sandbox.clone())), (1, None)] {
-            let error =
-                ensure_sandbox(&host, &model, request(attempt, existing), &stop).await.unwrap_err();
+            let error = ensure_sandbox(
+                &host,
+                &model,
+                request(attempt, existing),
+                oneshot::channel().0,
+                &stop,
+            )
+            .await
+            .unwrap_err();
             assert!(error.to_string().contains("no pod CIDR"), "{error}");
             let left = host.engine.list(labels::POD_UID, model.pod.uid()).await.unwrap();
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");

@@ -5,6 +5,7 @@ mod compose_hooks;
 mod credentials;
 mod devices;
 mod docker_support;
+mod early_start;
 mod ended_pods;
 mod env_files;
 mod eviction;

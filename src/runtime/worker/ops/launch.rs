@@ -32,18 +32,24 @@ impl StartContainerOperation {
         self.kubelet.turns.container().await
     }
 
-    /// Creates and starts the container, and returns its id.
+    /// Starts the container, and returns its id. It is created first, unless `created` has its id.
     pub(super) async fn create_and_start(
         &self,
         mut spec: ContainerSpec,
+        mut created: Option<String>,
     ) -> Result<String, StartError> {
         if self.kubelet.shims.needs_own_shim(&self.model, &spec, self.attempt) {
             spec.shim_group.clear();
+            // A container that has the group is replaced, because the new one needs its name.
+            created = None;
         }
 
         // Only a container with a group gets stuck, so there are at most two rounds.
         loop {
-            let id = self.create(&spec).await?;
+            let id = match created.take() {
+                Some(id) => id,
+                None => self.create(&spec).await?,
+            };
             if self.start(&spec, &id).await? == StartOutcome::Started {
                 self.record_event("Started", "Container started");
                 return Ok(id);
@@ -54,7 +60,7 @@ impl StartContainerOperation {
         }
     }
 
-    async fn create(&self, spec: &ContainerSpec) -> Result<String, StartError> {
+    pub(super) async fn create(&self, spec: &ContainerSpec) -> Result<String, StartError> {
         let created = self.create_container(spec).await;
         let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");

@@ -2,6 +2,7 @@
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
 mod compose;
+pub(super) mod early;
 mod launch;
 
 use std::fmt::Display;
@@ -103,6 +104,7 @@ impl Worker {
             existing: self.sandbox.clone(),
             limits: self.pod_cgroup_limits(),
             last_runs: self.last_runs(),
+            announce_to: (attempt == 0 && early::is_possible(&model)).then(|| self.mailbox.clone()),
         };
         self.spawn_operation(POD_KEY, async move {
             let result = set_up_pod(&kubelet, &model, request, credentials, &stop).await;
@@ -111,8 +113,25 @@ impl Worker {
     }
 
     pub(super) fn start_container(&mut self, name: &str, attempt: u32) {
-        let Some(unit) = self.model.unit(name) else { return };
+        let Some(unit) = self.model.unit(name).cloned() else { return };
         let Some(sandbox) = self.sandbox_id.clone() else { return };
+        let start = self.begin_start(&unit, attempt, sandbox);
+
+        let name = name.to_owned();
+        self.spawn_operation(unit.name(), async move {
+            let result = start.run().await;
+            OperationResult::Start { name, result }
+        });
+    }
+
+    /// Marks a container as starting, and returns the operation that the caller must run.
+    fn begin_start(
+        &mut self,
+        unit: &PodContainer,
+        attempt: u32,
+        sandbox: String,
+    ) -> StartContainerOperation {
+        let name = unit.name();
         self.busy.insert(name.to_owned());
         if ComposeHooks::of(&self.model, unit, Moment::PostStart).is_some() {
             self.checks.post_start = Some(PostStart::Running);
@@ -121,7 +140,7 @@ impl Worker {
         let target = unit.target.as_ref().and_then(|target| {
             plan::newest(&self.attempts, target).map(|container| container.id.clone())
         });
-        let start = StartContainerOperation {
+        StartContainerOperation {
             kubelet: self.kubelet.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
@@ -138,14 +157,9 @@ impl Worker {
                 .map(|last| last.id.clone()),
             remove: self.obsolete_containers(name),
             heritage: Heritage::of(&self.model, unit, &self.attempts),
+            set_up: None,
             stop: self.cancel_starts.clone(),
-        };
-
-        let name = name.to_owned();
-        self.spawn_operation(&name.clone(), async move {
-            let result = start.run().await;
-            OperationResult::Start { name, result }
-        });
+        }
     }
 
     /// Returns the ids of the instances of a container that are removed before its next start.
@@ -207,6 +221,8 @@ struct StartContainerOperation {
     unstarted: Option<String>,
     remove: Vec<String>,
     heritage: Option<Heritage>,
+    /// For a start that begins during the pod's setup: signals that the setup has succeeded.
+    set_up: Option<CancellationToken>,
     stop: CancellationToken,
 }
 
@@ -229,11 +245,12 @@ impl StartContainerOperation {
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
 
+        let created = Box::pin(self.create_during_setup(&spec)).await?;
         let permit = tokio::select! {
             permit = self.wait_for_permit() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
-        permit.run(self.create_and_start(spec)).await
+        permit.run(self.create_and_start(spec, created)).await
     }
 
     async fn run(self) -> Result<Container, StartError> {
