@@ -285,6 +285,17 @@ impl WatchRegistry {
         Some(change_log.last_compacted)
     }
 
+    /// Frees the compacted part of each change log. A range that no longer changes would keep it forever.
+    pub(super) fn shrink_change_logs(&self, state: &State) {
+        for group in self.groups.lock().all() {
+            let mut change_log = group.change_log.lock();
+            change_log.compact(state.keyspace_state(group.keyspace).compacted);
+
+            let length = change_log.changes.len();
+            change_log.changes.shrink_to(2 * length);
+        }
+    }
+
     /// Wakes all watchers. If `closed` is set, their watches also end.
     pub(super) fn wake_all(&self, closed: bool) {
         self.closed.fetch_or(closed, Ordering::SeqCst);
@@ -537,6 +548,26 @@ mod tests {
         let op = if random.random_bool(0.3) { Op::delete(key) } else { Op::put(key, "v") };
         let others = (0..20).map(|number| Op::put(format!("busy/{number}"), "v"));
         store.txn(others.fold(Txn::new(SPACE).then(op), Txn::then)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_range_that_no_longer_changes_frees_its_compacted_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = Tasks::new();
+        let config = Config { ballast_bytes: 0, ..Config::new(dir.path()) };
+        let store = Store::open(config, &tasks).await.unwrap();
+        let watcher = store.watch(SPACE, KeyRange::prefix("busy/"), 0).unwrap();
+        write(&store, &mut StdRng::seed_from_u64(1)).await;
+
+        let mut state = State::clone(&store.shared.state.load_full());
+        store.shared.watchers.shrink_change_logs(&state);
+        assert_eq!(watcher.group.change_log.lock().changes.len(), 20);
+
+        let space = state.keyspace_state_mut(SPACE);
+        space.reset_history(space.revision);
+        store.shared.watchers.shrink_change_logs(&state);
+        assert_eq!(watcher.group.change_log.lock().changes.capacity(), 0);
+        tasks.shutdown().await;
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 
 use crate::store::state::machine::{AppliedEffects, State};
-use crate::store::txn::Keyspace;
+use crate::store::txn::{EventKind, Keyspace};
 
 /// The size up to which the changes of consecutive Raft entries are merged into one batch. It is small in
 /// tests, which write little.
@@ -107,6 +107,19 @@ impl DeferredWrites {
         taken.map(|taken| taken.without_compacted(now))
     }
 
+    /// Takes the changes whose history is compacted, if they delete a key. Call this when the store is idle.
+    ///
+    /// The heartbeats of 200 nodes keep the buffer above [`BUSY_BYTES`], and only overwrite each other.
+    /// Deleted objects would therefore wait among them, and stay in memory until the Raft log is too long.
+    pub(crate) fn take_compacted_deletions(
+        &mut self,
+        now: &State,
+    ) -> Option<(State, AppliedEffects)> {
+        let taken = self.compacted.take_if(|batch| batch.has_deletions())?;
+        self.positions = HashMap::default();
+        Some(taken.without_compacted(now))
+    }
+
     /// Moves the changes whose history is compacted to `compacted`. Returns whether that is full.
     fn merge_compacted_changes(&mut self, now: &State) -> bool {
         while self.compacted.as_ref().is_none_or(|batch| batch.bytes < COMPACTED_BYTES_MAX) {
@@ -162,6 +175,10 @@ impl ChangeBatch {
         self.bytes += next.bytes;
     }
 
+    fn has_deletions(&self) -> bool {
+        self.applied.events.iter().any(|(_, _, event)| event.kind == EventKind::Delete)
+    }
+
     /// Whether all revisions in this batch are compacted, except perhaps the last one of each keyspace,
     /// which may be retained forever.
     fn is_compacted(&self, now: &State) -> bool {
@@ -191,6 +208,7 @@ impl ChangeBatch {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
 
     use super::*;
     use crate::store::encoding::command::Command;
@@ -254,6 +272,52 @@ mod tests {
         assert_eq!(count_writes_of_a_busy_store(5), 2, "the first change and the end");
         let cold = count_writes_of_a_busy_store(400);
         assert!((11..=14).contains(&cold), "{cold} writes of about 32 values each");
+    }
+
+    #[test]
+    fn idle_store_releases_a_deleted_value_that_waits_among_heartbeats() {
+        let space = Keyspace::Kubernetes;
+        let mut state = State::default();
+        let mut deferred_writes = DeferredWrites::default();
+        let mut disk = Rows::new();
+        let mut deleted = None;
+
+        for index in 1..=100_u64 {
+            let op = match index {
+                1 => Op::put("pod", "value"),
+                50 => {
+                    deleted = state.keyspace_state(space).get(b"pod");
+                    Op::delete("pod")
+                }
+                _ => Op::put("heartbeat", "x".repeat(CHUNK_BYTES)),
+            };
+            let compact = vec![(space, state.keyspace_state(space).revision.saturating_sub(20))];
+            let command = Command { compact, txns: vec![Txn::new(space).then(op)] };
+            let mut applied = AppliedEffects::default();
+            apply(&mut state, (index, 1), Some(command), &mut applied);
+            applied.outcomes.clear();
+            deferred_writes.buffer_changes(&state, applied);
+
+            while let Some((after, applied)) = deferred_writes.take_oldest_changes(&state, false) {
+                write_to_disk(&mut disk, &after, &applied);
+            }
+            if index < 50 {
+                assert!(deferred_writes.take_compacted_deletions(&state).is_none());
+            }
+        }
+
+        let deleted = deleted.unwrap();
+        assert_eq!(Arc::strong_count(&deleted), 2);
+        let (after, applied) = deferred_writes.take_compacted_deletions(&state).unwrap();
+        write_to_disk(&mut disk, &after, &applied);
+        drop(applied);
+        assert_eq!(Arc::strong_count(&deleted), 1);
+        assert!(load_state(&disk).keyspace_state(space).get(b"pod").is_none());
+
+        while let Some((after, applied)) = deferred_writes.take_oldest_changes(&state, true) {
+            write_to_disk(&mut disk, &after, &applied);
+        }
+        assert!(load_state(&disk) == state);
     }
 
     #[test]

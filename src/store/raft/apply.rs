@@ -48,6 +48,8 @@ pub(crate) enum ApplyRequest {
     Install { state: Box<State>, done: Sender<()> },
     /// Write the oldest deferred state changes to RocksDB, so that the Raft log can be truncated.
     Write,
+    /// The store is idle: release the memory that compacted changes still hold.
+    Idle,
     /// Write all deferred state changes to RocksDB and exit the apply thread.
     Stop,
 }
@@ -95,6 +97,7 @@ impl Applier {
                 }
             }
             ApplyRequest::Write => drop(self.write_batch(true)?),
+            ApplyRequest::Idle => self.release_compacted_changes()?,
             ApplyRequest::Install { state, done } => {
                 self.install_snapshot_state(*state)?;
                 let _ = done.send(());
@@ -177,12 +180,30 @@ impl Applier {
         let taken = self.deferred_writes.take_oldest_changes(&self.state, all);
         let Some((after, applied)) = taken else { return Ok(false) };
 
+        self.write_changes(&after, &applied)?;
+        Ok(true)
+    }
+
+    fn release_compacted_changes(&mut self) -> Result<(), Error> {
+        self.shared.watchers.shrink_change_logs(&self.state);
+
+        if !self.shared.is_disk_critical()
+            && let Some((after, applied)) =
+                self.deferred_writes.take_compacted_deletions(&self.state)
+        {
+            self.write_changes(&after, &applied)?;
+        }
+        Ok(())
+    }
+
+    /// Writes changes to RocksDB. `after` is the state that they lead to.
+    fn write_changes(&self, after: &State, applied: &AppliedEffects) -> Result<(), Error> {
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let mut batch = Batch::with_capacity(bytes);
-        rows::emit_changed_rows(&after, &applied, |row| self.disk.add_state_row(&mut batch, row));
+        rows::emit_changed_rows(after, applied, |row| self.disk.add_state_row(&mut batch, row));
         self.disk.write_state(batch)?;
         self.shared.counters.written_index.store(after.index, Ordering::Relaxed);
-        Ok(true)
+        Ok(())
     }
 
     fn publish_applied_state(&self, applied: &AppliedEffects) {

@@ -1,4 +1,4 @@
-//! Periodic work on the Raft thread: log truncation, and flushing memtables when idle.
+//! Periodic work on the Raft thread: log truncation, and releasing memory when idle.
 //!
 //! This is not in the disk layer, because only the Raft thread knows which entries are still needed.
 
@@ -28,7 +28,8 @@ const IDLE_TXNS_MAX: u64 = 1_000;
 const IDLE_MEMORY_BYTES: u64 = 3 * 1024 * 1024;
 
 impl Node {
-    /// Flushes memtables that light traffic has slowly filled, so that an idle store uses little memory.
+    /// Lets an idle store use little memory. Flushes memtables that light traffic has slowly filled, and
+    /// has the apply thread release what a burst of writes has left.
     pub(super) fn flush_if_idle(&mut self) -> Result<(), Error> {
         if !self.ticks.is_multiple_of(IDLE_CHECK_TICKS) {
             return Ok(());
@@ -37,8 +38,14 @@ impl Node {
         let txns = self.shared.counters.txns.load(Ordering::Relaxed);
         let idle = txns - self.idle_check_txns < IDLE_TXNS_MAX;
         self.idle_check_txns = txns;
+        if !idle {
+            return Ok(());
+        }
 
-        if idle && !self.shared.is_disk_critical() && self.disk.memory_bytes() > IDLE_MEMORY_BYTES {
+        // If the apply thread has failed, it reports the error itself.
+        let _ = self.work.send(ApplyRequest::Idle);
+
+        if !self.shared.is_disk_critical() && self.disk.memory_bytes() > IDLE_MEMORY_BYTES {
             self.disk.start_state_flush()?;
         }
         Ok(())
