@@ -22,6 +22,7 @@ const KEYSPACE: Keyspace = Keyspace::Kubernetes;
 /// The number of events that are indexed before other tasks get a turn.
 const BATCH_EVENTS: usize = 64;
 /// Compacted revisions are removed after this many events, or one event per value if that is more.
+/// They are also removed once the last event is compacted.
 const SWEEP_EVENTS_MIN: usize = 256;
 
 /// Returns the value that an object is indexed by, if it has one.
@@ -60,6 +61,11 @@ impl Bucket {
             self.changes.pop_front();
         }
         self.changes.shrink_to(2 * self.changes.len());
+        if self.keys.is_empty() {
+            // An emptied tree keeps its root, and `clear` frees it.
+            self.keys.clear();
+        }
+
         !self.changes.is_empty() || !self.keys.is_empty() || Arc::strong_count(&self.wake) > 1
     }
 }
@@ -76,6 +82,8 @@ struct State {
     /// The number of snapshots that the store had installed when the index was created.
     snapshots: u64,
     events_since_sweep: usize,
+    /// The revision of the last event, until a sweep has removed it.
+    last_event: Option<u64>,
     /// Set once the index no longer follows the store; to an error if it has missed events.
     end: Option<Result<(), Error>>,
 }
@@ -86,9 +94,19 @@ impl State {
         self.buckets.values().for_each(|bucket| bucket.wake.notify_waiters());
     }
 
+    fn sweep_if_due(&mut self, compacted: u64) {
+        let is_all_compacted = self.last_event.take_if(|last| *last <= compacted).is_some();
+        if is_all_compacted || self.events_since_sweep >= self.buckets.len().max(SWEEP_EVENTS_MIN) {
+            self.buckets.retain(|_, bucket| bucket.sweep(compacted));
+            self.since = self.since.max(compacted);
+            self.events_since_sweep = 0;
+        }
+    }
+
     fn apply(&mut self, event: &Event, extract: &Extract) {
         let key = &event.entry.key;
         let revision = event.revision;
+        self.last_event = Some(revision);
         let updates_keys = self.listed_at.is_some_and(|listed_at| revision > listed_at);
         let (old, new) = match event.kind {
             EventKind::Put => (event.prev.as_ref(), extract(&event.entry)),
@@ -149,6 +167,7 @@ impl Index {
             listed_at: None,
             snapshots: store.installed_snapshots(),
             events_since_sweep: 0,
+            last_event: None,
             end: None,
         };
         Ok(Self { store, extract, state: Mutex::new(state) })
@@ -197,12 +216,7 @@ impl Index {
         state.revision = state.watcher.progress();
 
         state.events_since_sweep += events.len();
-        if state.events_since_sweep >= state.buckets.len().max(SWEEP_EVENTS_MIN) {
-            let compacted = self.store.oldest_revision(KEYSPACE);
-            state.buckets.retain(|_, bucket| bucket.sweep(compacted));
-            state.since = state.since.max(compacted);
-            state.events_since_sweep = 0;
-        }
+        state.sweep_if_due(self.store.oldest_revision(KEYSPACE));
 
         // A snapshot can repair corrupt objects without an event, which invalidates the keys.
         let is_stale =
@@ -359,5 +373,34 @@ impl IndexWatcher {
             self.cursor = complete_to;
         }
         self.cursor
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stdx::tasks::Tasks;
+    use crate::store::{Config, Op, Txn};
+
+    #[tokio::test]
+    async fn a_deleted_object_leaves_the_index_without_further_events() {
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = Tasks::new();
+        let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
+        let extract: Extract = Box::new(|_: &Entry| Some("node".to_owned()));
+        let index = Index::of_objects(store.clone(), KeyRange::prefix("pods/"), extract).unwrap();
+
+        store.txn(Txn::new(KEYSPACE).then(Op::put("pods/a", "{}"))).await.unwrap();
+        let deletion = store.txn(Txn::new(KEYSPACE).then(Op::delete("pods/a"))).await.unwrap();
+        index.catch_up(&mut index.state.lock(), deletion.revision);
+
+        let buckets_after_compaction = |revision| {
+            let mut state = index.state.lock();
+            state.sweep_if_due(revision);
+            state.buckets.len()
+        };
+        assert_eq!(buckets_after_compaction(deletion.revision - 1), 1);
+        assert_eq!(buckets_after_compaction(deletion.revision), 0);
+        tasks.shutdown().await;
     }
 }
