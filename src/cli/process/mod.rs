@@ -4,6 +4,7 @@ pub(crate) mod exit_code;
 pub(crate) mod health;
 pub(crate) mod log_output;
 mod log_queue;
+pub(crate) mod read_ahead;
 pub(crate) mod watchdog;
 
 use std::sync::atomic::{AtomicBool, Ordering};

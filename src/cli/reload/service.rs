@@ -14,10 +14,11 @@ use super::launch::{CommandLine, Launch};
 use super::role::Role;
 use super::stop_requests::StopRequests;
 use crate::cli::process::exit_code::EXIT_FAILURE;
-use crate::cli::process::notify_systemd;
+use crate::cli::process::{notify_systemd, read_ahead};
 use crate::stdx::net::sockets;
 use crate::stdx::os::systemd;
 use crate::stdx::tasks::Tasks;
+use crate::stdx::tasks::blocking::spawn_blocking;
 use crate::stdx::tasks::data_plane::DataPlane;
 
 /// How long after a crash the sockets from systemd wait for their components.
@@ -147,7 +148,9 @@ impl Service {
             }
             None => self.begin_serving(role.data_dir()),
         }
+
         notify_systemd("READY=1");
+        spawn_blocking(read_ahead::limit);
         Ok(Ok(()))
     }
 

@@ -3,7 +3,8 @@
 //! Everything is read from files below one root, so that tests can describe other hosts.
 //! docs/reference/support.md lists what needs which version.
 
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, ErrorKind};
 use std::path::Path;
 
 use super::report::Outcome::{self, Met, Unmet};
@@ -102,9 +103,11 @@ impl Kernel<'_> {
     /// Checks the size of memory pages. Returns `None` for the usual size. On arm64, clusterd's own allocator
     /// works with every size.
     pub(super) fn check_page_size(&self) -> Option<Outcome> {
-        let mappings = self.read("proc/self/smaps");
-        let size = mappings.lines().find_map(|line| line.strip_prefix("KernelPageSize:"))?;
-        let kibibytes = size.split_whitespace().next().filter(|size| *size != "4")?;
+        // A running service has thousands of mappings, and the first one is enough.
+        let mappings = BufReader::new(File::open(self.root.join("proc/self/smaps")).ok()?);
+        let mut lines = mappings.lines().map_while(Result::ok);
+        let line = lines.find(|line| line.starts_with("KernelPageSize:"))?;
+        let kibibytes = line.split_whitespace().nth(1).filter(|size| *size != "4")?;
 
         let step = match self.raspberry_pi_file("config.txt") {
             Some(file) => format!("add the line kernel=kernel8.img to {file}, and reboot"),
