@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cgroup import Cgroup
+from cgroup import MIB, Cgroup
 from errors import HostError
 
 ADDRESS = "10.96.8.1"
@@ -59,6 +59,12 @@ class Host:
                     raise HostError(f"{program} is a wrapper: put the program itself first on PATH")
                 os.fsync(copy.fileno())
                 os.posix_fadvise(copy.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def cached_programs(self) -> dict[str, float]:
+        """How many MiB of each installed program are in the page cache."""
+        files = list(self.path(PROGRAMS).iterdir())
+        sizes = subprocess.check_output(["fincore", "--bytes", "--noheadings", "--output=RES", *files]).split()
+        return {file.name: int(size) / MIB for file, size in zip(files, sizes, strict=True)}
 
     @contextmanager
     def time_limit(self, seconds: float) -> Iterator[None]:

@@ -25,6 +25,8 @@ class Reading:
     written_bytes: int
     programs: dict[str, Program]
     memory: Memory
+    # The MiB of each program's executable that are in the page cache.
+    cached: dict[str, float]
 
 
 @dataclass
@@ -84,8 +86,14 @@ class Node:
         host = self.host
         host.check_daemons()
         host.flush()
-        cgroup = host.cgroup
-        return Reading(time.monotonic(), cgroup.cpu_seconds(), host.written_bytes(), programs(host), cgroup.memory())
+        return Reading(
+            time=time.monotonic(),
+            cpu_seconds=host.cgroup.cpu_seconds(),
+            written_bytes=host.written_bytes(),
+            programs=programs(host),
+            memory=host.cgroup.memory(),
+            cached=host.cached_programs(),
+        )
 
     def check(self, pods: int) -> None:
         """Fails unless this many pods run and are ready."""

@@ -16,10 +16,11 @@ def print_cost(node: Node) -> None:
     memory = cost.typical.memory
     size = f"{node.projects} stacks" if node.compose else f"{cost.pods} pods"
 
-    print(f"\n{node.name:<28} processes  anonymous MiB  % of a core")
+    print(f"\n{node.name:<28} processes  anonymous MiB  cached MiB  % of a core")
     for name, program in sorted(cost.typical.programs.items(), key=lambda item: -item[1].anonymous):
         percent = 100 * cost.rest.cores(name)
-        print(f"  {name:<26} {program.processes:9} {program.anonymous:14.1f} {percent:12.2f}")
+        cached = cost.typical.cached.get(name, 0)
+        print(f"  {name:<26} {program.processes:9} {program.anonymous:14.1f} {cached:11.1f} {percent:12.2f}")
     print(f"RESULT {node.name}, {size}: {memory}")
 
     figures = {
