@@ -249,7 +249,13 @@ impl Controller for NewImages {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
         vec![self.stacks.subscribe_to_changes(move |event| {
-            event.newest().into_iter().for_each(|stack| queue.add_after(stack.key(), BATCH_DELAY))
+            let Some(stack) = event.newest() else { return };
+
+            // A user waits for the answer to a new request.
+            match event.old.is_some_and(|old| request_of(old) != request_of(stack)) {
+                true => queue.add(stack.key()),
+                false => queue.add_after(stack.key(), BATCH_DELAY),
+            }
         })]
     }
 
