@@ -114,3 +114,33 @@ async fn a_repeated_spec_does_not_wait_for_a_build_that_has_been_removed() {
     assert_eq!(stack.outcome().await, Outcome::Succeeded);
     tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_chosen_service_waits_for_the_pending_build_of_another_one() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    let project = json!({"services": {
+        "web": {"image": "shop-web", "build": {"context": "/src"}, "command": ["serve", "80", "1"]},
+        "worker": {"image": "shop-web", "command": ["serve", "80", "1"]}}});
+    let only = |service: &str| StackSpec {
+        project: Some(project.clone()),
+        services: vec![service.to_owned()],
+        ..StackSpec::default()
+    };
+
+    let with_build = StackSpec {
+        builds: [("web".to_owned(), name("1"))].into(),
+        pending_builds: [(name("1"), id("1").to_string())].into(),
+        ..only("web")
+    };
+    stack.request("deploy web".to_owned(), |stack| stack.spec = with_build);
+    assert_eq!(stack.outcome().await, Outcome::Deploying);
+
+    stack.request("deploy worker".to_owned(), |stack| stack.spec = only("worker"));
+    assert_eq!(stack.outcome().await, Outcome::Deploying);
+    assert_eq!(stack.world.events, ["start web 1", "start worker 1"]);
+
+    stack.push("1", "1").await;
+    assert_eq!(stack.outcome().await, Outcome::Succeeded);
+    tasks.shutdown().await;
+}
