@@ -184,6 +184,11 @@ fn selects(policy: &Policy, workload: &Value) -> bool {
     policy.pods.matches(meta::labels(&workload["spec"]["template"]))
 }
 
+/// Whether a stack's policy names its service's networks, which those of release 0.4.0 do not.
+pub(crate) fn has_networks(policy: &Value) -> bool {
+    !policy["metadata"]["annotations"][OWN_NETWORKS].is_null()
+}
+
 /// Returns the policies that the workloads of an earlier release lack, or have in a form that admits more.
 /// `objects` has the Services and NetworkPolicies of the workloads' namespace, each with its `kind`.
 ///
@@ -202,8 +207,7 @@ pub(crate) fn missing_policies<'a>(
         let earlier = policies.get(meta::name(workload)).copied();
         let needs_policy = match earlier {
             Some(policy) => {
-                label(policy, STACK_LABEL) == label(workload, STACK_LABEL)
-                    && policy["metadata"]["annotations"][OWN_NETWORKS].is_null()
+                label(policy, STACK_LABEL) == label(workload, STACK_LABEL) && !has_networks(policy)
             }
             None => !of_user.iter().any(|policy| selects(policy, workload)),
         };

@@ -79,6 +79,22 @@ pub(crate) struct ServiceRecord {
     pub is_outdated: bool,
 }
 
+/// The part of a [`Record`] that names its images. The workloads take far longer to decode.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct RecordedImages {
+    pub services: BTreeMap<String, ServiceImage>,
+    pub images: BTreeMap<String, ImageRecord>,
+}
+
+/// The part of a [`ServiceRecord`] that names its image.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ServiceImage {
+    pub image: String,
+    pub own_image: Option<Pin>,
+}
+
 /// When a deployment asks the registry for an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

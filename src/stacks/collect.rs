@@ -46,11 +46,14 @@ pub(super) async fn name_kept_images(
 
     let with_data = status.rollback_with_data_to.and_then(|number| status.revision(number));
     for revision in [latest, before.or(target), with_data].into_iter().flatten() {
-        let Some(record) = scope.read_record_if_whole(revision.record.as_ref()).await? else {
+        let Some(recorded) = scope.read_images_if_whole(revision.record.as_ref()).await? else {
             continue;
         };
-        record.services.values().for_each(|service| keep_build(&service.image));
-        pins.extend(record.pins().cloned());
+        pins.extend(recorded.images.into_values().map(|image| image.pin));
+        for service in recorded.services.into_values() {
+            keep_build(&service.image);
+            pins.extend(service.own_image);
+        }
     }
     for pod in live.all_pods().filter(|pod| !pod.is_deleting()) {
         keep_build(pods::image(pod));
@@ -130,9 +133,9 @@ async fn delete_idle_sets(author: &Author) -> Result<()> {
     let live = Live::read(&author.scope, &[]).await?;
     for workload in live.workloads() {
         let Some(current) = live.current_set(workload) else { continue };
-        for set in live.sets_of(workload).iter().filter(|set| meta::uid(set) != meta::uid(current))
-        {
-            if set["spec"]["replicas"] == 0 && live.owned_pods(set).is_empty() {
+        for set in live.sets_of(workload) {
+            let is_earlier = meta::uid(set) != meta::uid(current);
+            if is_earlier && set["spec"]["replicas"] == 0 && live.owned_pods(set).is_empty() {
                 author.delete(set, Propagation::Background, "a quota of Secrets is full").await?;
             }
         }
@@ -164,6 +167,11 @@ pub(super) async fn delete_parts(
 /// template or route uses. A rollback creates them again from its record.
 async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()> {
     let scope = &author.scope;
+    let mut old = scope.list(&DATA).await?;
+    if old.is_empty() {
+        return Ok(());
+    }
+
     // Until the first new revision, release 0.4.0 can still roll back with its own history and data.
     let latest = status.latest_accepted().filter(|latest| !latest.author.is_empty());
     let Some(record) =
@@ -173,7 +181,6 @@ async fn delete_unused_data(author: &Author, status: &StackStatus) -> Result<()>
     };
 
     let needed = BTreeSet::from_iter(record.objects.iter().map(display_name));
-    let mut old = scope.list(&DATA).await?;
     old.retain(|data| meta::owners(data).is_empty() && !needed.contains(&display_name(data)));
     if old.is_empty() {
         return Ok(());

@@ -41,7 +41,7 @@ pub(super) async fn reconcile(scope: &Scope, live: &Live, status: &StackStatus) 
 
     // A deployment decides this for itself, but `rollout restart` takes the workload as it is.
     for workload in live.workloads().filter(|_workload| !status.is_deploying()) {
-        if has_exclusive_volumes(workload, live.pods_of(workload)) && !stops_first(workload) {
+        if has_exclusive_volumes(workload, &live.pods_of(workload)) && !stops_first(workload) {
             make_stop_first(scope, workload).await?;
         }
     }

@@ -29,7 +29,7 @@ pub(super) async fn leave(scope: &Scope, live: &Live, status: &StackStatus) -> R
         return Ok(());
     }
     let parts = status.latest_accepted().and_then(|revision| revision.record.as_ref());
-    let Some(record) = scope.read_record_if_whole(parts).await? else { return Ok(()) };
+    let Some(record) = scope.read_images_if_whole(parts).await? else { return Ok(()) };
 
     // An image that the revision lacks keeps its entry, because its service may return to its data.
     let mut updated = read(live);

@@ -2,8 +2,10 @@
 //!
 //! It is read from the API for each pass, because a step must see the effect of the step before it. Decoding
 //! costs far more than listing, so a pass takes the objects that have not changed from the pass before it.
+//! A clone shares the objects, so the preparation of a deployment does not decode them again either.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 
@@ -15,6 +17,7 @@ use super::objects::{
 };
 use super::scope::{Scope, decode};
 use crate::client::ListOptions;
+use crate::compose::convert::Cluster;
 use crate::model::predicates::is_terminal;
 use crate::model::stack::one_off::is_one_off;
 use crate::model::stack::pods::{self, Counts};
@@ -23,17 +26,18 @@ use crate::object::lifecycle::NO_DRAIN;
 use crate::object::well_known::annotation::REVISION;
 use crate::object::{Status, Value, meta, raw_json};
 use crate::reconcile::Object;
+use crate::reconcile::decode::without_managed_fields;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Live {
     /// The stack's own objects, by their display names.
-    objects: BTreeMap<String, Value>,
+    objects: BTreeMap<String, Arc<Value>>,
     /// The ReplicaSets, by the UIDs of their Deployments.
-    sets: BTreeMap<String, Vec<Value>>,
+    sets: BTreeMap<String, Vec<Arc<Value>>>,
     /// By the labels of their services.
-    pods: BTreeMap<String, Vec<Pod>>,
+    pods: BTreeMap<String, Vec<Arc<Pod>>>,
     /// The pods of one-off commands that have not ended. They are no instances of their services.
-    pub one_offs: Vec<Pod>,
+    pub one_offs: Vec<Arc<Pod>>,
     pub claims: Vec<Value>,
     /// The nodes on which a service waits to be updated.
     pub nodes: BTreeMap<String, Node>,
@@ -54,16 +58,24 @@ impl Version {
     }
 
     fn of_json(json: &[u8]) -> Option<Self> {
-        let metadata = raw_json::member(json, "metadata")?;
-        let text = |key| serde_json::from_slice::<String>(raw_json::member(metadata, key)?).ok();
-        Some(Self { uid: text("uid")?, resource_version: text("resourceVersion")? })
+        let mut version = Self::new("", "");
+        for (key, text) in raw_json::members(raw_json::member(json, "metadata")?) {
+            match key {
+                b"uid" => version.uid = serde_json::from_slice(text).ok()?,
+                b"resourceVersion" => {
+                    version.resource_version = serde_json::from_slice(text).ok()?
+                }
+                _ => {}
+            }
+        }
+        (!version.resource_version.is_empty()).then_some(version)
     }
 }
 
 /// The objects of an earlier reading.
 struct Decoded {
-    pods: HashMap<Version, Pod>,
-    others: HashMap<Version, Value>,
+    pods: HashMap<Version, Arc<Pod>>,
+    others: HashMap<Version, Arc<Value>>,
 }
 
 impl Decoded {
@@ -72,27 +84,31 @@ impl Decoded {
         let pods = pods.map(|pod| (Version::new(pod.uid(), &pod.revision().to_string()), pod));
 
         let sets = live.sets.into_values().flatten();
-        let others = live.objects.into_values().chain(sets).chain(live.claims);
+        let claims = live.claims.into_iter().map(Arc::new);
+        let others = live.objects.into_values().chain(sets).chain(claims);
         let others = others.map(|object| {
             (Version::new(meta::uid(&object), meta::resource_version(&object)), object)
         });
         Self { pods: pods.collect(), others: others.collect() }
     }
 
-    fn pod(&mut self, json: &[u8]) -> Result<Pod> {
+    fn pod(&mut self, json: &[u8]) -> Result<Arc<Pod>> {
         if let Some(pod) = Version::of_json(json).and_then(|version| self.pods.remove(&version)) {
             return Ok(pod);
         }
 
-        let mut pod = Pod::from_json(json).map_err(Status::internal)?;
-        pod.metadata.managed_fields = None;
-        Ok(pod)
+        let pod = Pod::from_json(&without_managed_fields(json)).map_err(Status::internal)?;
+        Ok(Arc::new(pod))
     }
 
-    fn other(&mut self, kind: Kind, json: &[u8]) -> Result<Value> {
+    fn other(&mut self, kind: Kind, json: &[u8]) -> Result<Arc<Value>> {
         match Version::of_json(json).and_then(|version| self.others.remove(&version)) {
             Some(object) => Ok(object),
-            None => Ok(decode(kind, json)?),
+            // A stack applies no ReplicaSet, so the owners of its fields do not matter.
+            None if kind.name == REPLICA_SET.name => {
+                Ok(Arc::new(decode(kind, &without_managed_fields(json))?))
+            }
+            None => Ok(Arc::new(decode(kind, json)?)),
         }
     }
 }
@@ -124,22 +140,22 @@ impl Live {
     #[cfg(test)]
     pub(super) fn of(objects: &[Value], pods: Vec<Pod>) -> Self {
         let mut live = Self::default();
-        objects.iter().for_each(|object| live.add(object.clone()));
-        pods.into_iter().for_each(|pod| live.add_pod(pod));
+        objects.iter().for_each(|object| live.add(Arc::new(object.clone())));
+        pods.into_iter().for_each(|pod| live.add_pod(Arc::new(pod)));
         live
     }
 
-    fn add_pod(&mut self, pod: Pod) {
-        if !is_one_off(&pod) {
+    fn add_pod(&mut self, pod: Arc<Pod>) {
+        if !is_one_off(&*pod) {
             self.pods.entry(service_of(&pod).to_owned()).or_default().push(pod);
         } else if !is_terminal(&pod) {
             self.one_offs.push(pod);
         }
     }
 
-    fn add(&mut self, object: Value) {
+    fn add(&mut self, object: Arc<Value>) {
         if PVC.matches(&object) {
-            self.claims.push(object);
+            self.claims.push(Arc::unwrap_or_clone(object));
         } else if REPLICA_SET.matches(&object) {
             let owner =
                 meta::controller_of(&object).map_or("", |owner| meta::text(owner, &["uid"]));
@@ -187,11 +203,11 @@ impl Live {
     }
 
     pub(super) fn by_name(&self, display_name: &str) -> Option<&Value> {
-        self.objects.get(display_name)
+        self.objects.get(display_name).map(Arc::as_ref)
     }
 
     pub(super) fn of_kinds<'a>(&'a self, kinds: &'a [Kind]) -> impl Iterator<Item = &'a Value> {
-        self.objects.values().filter(|object| is_among(object, kinds))
+        self.objects.values().map(Arc::as_ref).filter(|object| is_among(object, kinds))
     }
 
     pub(super) fn workloads(&self) -> impl Iterator<Item = &Value> {
@@ -199,18 +215,28 @@ impl Live {
     }
 
     pub(super) fn all_pods(&self) -> impl Iterator<Item = &Pod> {
-        self.pods.values().flatten()
+        self.pods.values().flatten().map(Arc::as_ref)
+    }
+
+    /// Returns the workloads and the pods, as a conversion needs them.
+    pub(super) fn as_cluster(&self) -> Cluster {
+        let workloads = self.objects.values().filter(|object| is_among(object, &WORKLOADS));
+        Cluster {
+            workloads: workloads.cloned().collect(),
+            pods: self.pods.values().flatten().cloned().collect(),
+            ..Cluster::default()
+        }
     }
 
     /// Returns the pods of all versions of an object's service, including those that are being deleted.
-    pub(super) fn pods_of(&self, object: &Value) -> &[Pod] {
-        self.pods.get(service_label(object)).map_or(&[], Vec::as_slice)
+    pub(super) fn pods_of(&self, object: &Value) -> Vec<&Pod> {
+        self.pods.get(service_label(object)).into_iter().flatten().map(Arc::as_ref).collect()
     }
 
     /// Returns the pods of an object's service whose containers run, the ready ones first.
     pub(super) fn running_pods(&self, object: &Value) -> Vec<&Pod> {
-        let running =
-            self.pods_of(object).iter().filter(|pod| pods::is_running(pod) && !pod.is_deleting());
+        let all = self.pods_of(object).into_iter();
+        let running = all.filter(|pod| pods::is_running(pod) && !pod.is_deleting());
         let (ready, others): (Vec<_>, Vec<_>) = running.partition(|pod| pods::is_ready(pod));
         [ready, others].concat()
     }
@@ -220,13 +246,13 @@ impl Live {
         self.running_pods(object).first().is_some_and(|pod| pods::is_ready(pod))
     }
 
-    pub(super) fn sets_of(&self, workload: &Value) -> &[Value] {
-        self.sets.get(meta::uid(workload)).map_or(&[], Vec::as_slice)
+    pub(super) fn sets_of(&self, workload: &Value) -> Vec<&Value> {
+        self.sets.get(meta::uid(workload)).into_iter().flatten().map(Arc::as_ref).collect()
     }
 
     /// Returns the ReplicaSet of a Deployment's present template, once the Deployment's status names it.
     pub(super) fn current_set(&self, workload: &Value) -> Option<&Value> {
-        let mut sets = self.sets_of(workload).iter();
+        let mut sets = self.sets_of(workload).into_iter();
         let set = sets.find(|set| annotation(set, REVISION) == annotation(workload, REVISION))?;
         Counts::of(workload).is_observed.then_some(set)
     }
@@ -234,12 +260,12 @@ impl Live {
     /// Returns the pods that a ReplicaSet, DaemonSet or Job owns, and that are not being deleted.
     pub(super) fn owned_pods(&self, owner: &Value) -> Vec<&Pod> {
         let is_owned = |pod: &&Pod| pod.controller().is_some_and(|own| own.uid == meta::uid(owner));
-        self.pods_of(owner).iter().filter(is_owned).filter(|pod| !pod.is_deleting()).collect()
+        self.pods_of(owner).into_iter().filter(is_owned).filter(|pod| !pod.is_deleting()).collect()
     }
 
     /// Returns the pods of all of a workload's templates, without those that are being deleted.
     pub(super) fn pods_of_workload(&self, workload: &Value) -> Vec<&Pod> {
-        let owners = self.sets_of(workload).iter().chain([workload]);
+        let owners = self.sets_of(workload).into_iter().chain([workload]);
         owners.flat_map(|owner| self.owned_pods(owner)).collect()
     }
 

@@ -82,10 +82,15 @@ fn key_of(item: &Value, key_fields: &[String]) -> String {
 /// is that already. An apply then undoes an edit or a rollback. The mark of `rollout restart` keeps its
 /// owner.
 pub(super) fn with_own_template(workload: &Value) -> Option<Vec<Value>> {
+    let managers = items(&workload["metadata"]["managedFields"]);
+    if managers.iter().all(|entry| is_own(entry) || meta::at(entry, &TEMPLATE_FIELDS).is_none()) {
+        return None;
+    }
+
     let mark = format!("f:{RESTART_TIME}");
     let mark_path = ["f:metadata", "f:annotations", &mark];
 
-    let mut managers = items(&workload["metadata"]["managedFields"]).to_vec();
+    let mut managers = managers.to_vec();
     let mut taken = json!({});
     for entry in managers.iter_mut().filter(|entry| !is_own(entry)) {
         let Some(mut fields) = meta::remove(entry, &TEMPLATE_FIELDS) else { continue };

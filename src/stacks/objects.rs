@@ -1,5 +1,6 @@
 //! The kinds that a stack can have, and the fields of their objects that several modules use.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
@@ -129,9 +130,13 @@ pub(super) fn restart_mark(workload: &Value) -> Option<&str> {
 
 /// Returns a hash of a workload's pod template that `rollout restart` does not change.
 pub(super) fn template_hash(workload: &Value) -> String {
-    let mut template = template(workload).clone();
-    set_annotation(&mut template, RESTART_TIME, None);
-    short_hash(template.to_string().as_bytes())
+    let mut template = Cow::Borrowed(template(workload));
+    let has_mark = meta::annotations(&template)
+        .is_some_and(|all| all.is_empty() || all.contains_key(RESTART_TIME));
+    if has_mark {
+        set_annotation(template.to_mut(), RESTART_TIME, None);
+    }
+    short_hash(&serde_json::to_vec(&template).unwrap_or_default())
 }
 
 /// Returns a pod as a workload would ask for it.

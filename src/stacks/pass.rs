@@ -64,11 +64,11 @@ pub(super) fn stage(status: &StackStatus) -> Stage {
     status.deployment.as_ref().map_or(Stage::Ended, |rollout| rollout.stage)
 }
 
-/// Returns the kinds that the planner needs at a stage, besides those that every pass reads.
+/// Returns the kinds that a deployment needs at a stage, besides those that every pass reads.
 fn kinds_for(stage: Stage) -> &'static [&'static [Kind]] {
     match stage {
-        Stage::Preparing | Stage::Ended => &[],
-        Stage::Configuring => &[&NETWORK, &ROUTES, &DATA],
+        Stage::Ended => &[],
+        Stage::Preparing | Stage::Configuring => &[&NETWORK, &ROUTES, &DATA],
         Stage::Routing | Stage::Updating | Stage::Retiring => &[&NETWORK, &ROUTES],
     }
 }
@@ -91,7 +91,7 @@ impl Pass<'_> {
             Ok(wake_in) => {
                 self.store(&status).await?;
                 if stage(&status) == Stage::Preparing && !self.stack.is_deleting() {
-                    self.start_preparation(&status);
+                    self.start_preparation(&status, self.memory.live.clone());
                 }
                 return Ok((status, wake_in));
             }
@@ -136,8 +136,12 @@ impl Pass<'_> {
         }
 
         let mut live = std::mem::take(&mut self.memory.live);
-        live.refresh(scope, kinds_for(if is_new { Stage::Preparing } else { stage(stored) }))
-            .await?;
+        let next_stage = match self.stack.spec.operation {
+            _ if !is_new => stage(stored),
+            Some(_) => Stage::Ended,
+            None => Stage::Preparing,
+        };
+        live.refresh(scope, kinds_for(next_stage)).await?;
         let mut wake_in = None;
         if history::has_valid_name(self.stack) {
             staging::reconcile(scope, self.stack, &live, status).await?;
@@ -156,7 +160,7 @@ impl Pass<'_> {
             stop_marks::reconcile(scope, &live).await?;
         }
 
-        if is_new && self.prepare_ahead(status) {
+        if is_new && self.prepare_ahead(&live, status) {
             self.memory.live = live;
             return Ok(Some(UNSTORED_BEGINNING_MAX));
         }
@@ -217,7 +221,7 @@ impl Pass<'_> {
     /// Starts to prepare a request that has the files of the latest success, and returns whether it has. Such
     /// a request usually changes nothing, and one write of the status then shows both its beginning and its
     /// end.
-    fn prepare_ahead(&mut self, status: &StackStatus) -> bool {
+    fn prepare_ahead(&mut self, live: &Live, status: &StackStatus) -> bool {
         let Stack { spec, status: stored, .. } = self.stack;
         let has_same_files = stored.latest_accepted().is_some_and(|latest| {
             latest.outcome == Outcome::Succeeded && latest.private_data == spec.private_data
@@ -232,7 +236,7 @@ impl Pass<'_> {
         history::begin(self.stack, &mut begun);
         if stage(&begun) == Stage::Preparing {
             self.memory.prepared_ahead = Some(self.stack.generation());
-            self.start_preparation(&begun);
+            self.start_preparation(&begun, live.clone());
         }
         self.memory.prepared_ahead.is_some()
     }
@@ -328,10 +332,10 @@ impl Pass<'_> {
 
     /// Starts the preparation, unless it runs. That of a rollback may restore data, so its `status` must have
     /// been stored.
-    fn start_preparation(&mut self, status: &StackStatus) {
+    fn start_preparation(&mut self, status: &StackStatus, live: Live) {
         if self.memory.preparation.is_none() {
             let stack = Stack { status: status.clone(), ..self.stack.clone() };
-            self.memory.preparation = Some(self.preparations.start(&self.scope, stack));
+            self.memory.preparation = Some(self.preparations.start(&self.scope, stack, live));
         }
     }
 
@@ -340,7 +344,8 @@ impl Pass<'_> {
         let Some(started) = &self.memory.preparation else { return Ok(false) };
         match started.take_progress() {
             Progress::Running(message) => {
-                if let Some(rollout) = status.deployment.as_mut().filter(|_own| !message.is_empty())
+                if !message.is_empty()
+                    && let Some(rollout) = &mut status.deployment
                 {
                     rollout.message = message;
                 }

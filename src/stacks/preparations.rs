@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::error::{Error, Result};
+use super::live::Live;
 use super::prepare::{self, Finished};
 use super::scope::Scope;
 use crate::model::stack::kind::Stack;
@@ -49,7 +50,7 @@ impl Preparations {
         Self { tasks: tasks.clone(), turns, queue: Mutex::new(Queue::new()) }
     }
 
-    pub(super) fn start(&self, scope: &Scope, stack: Stack) -> Started {
+    pub(super) fn start(&self, scope: &Scope, stack: Stack, live: Live) -> Started {
         let progress = Arc::new(Mutex::new(Progress::Running(String::new())));
         let cancelled = CancellationToken::new();
         let started =
@@ -69,7 +70,7 @@ impl Preparations {
             let rollout = stack.status.deployment.clone().unwrap_or_default();
             let report = |message| publish(Progress::Running(message));
 
-            let result = AssertUnwindSafe(prepare::run(&scope, &stack, &rollout, &report))
+            let result = AssertUnwindSafe(prepare::run(&scope, &stack, &rollout, live, &report))
                 .catch_unwind()
                 .await;
             let result = result.unwrap_or_else(|_panic| {

@@ -43,7 +43,7 @@ pub(super) async fn run(
     let namespace = scope.get::<Namespace>("", &scope.namespace).await?;
     if history::has_valid_name(stack) && !namespace.is_some_and(|namespace| namespace.is_deleting())
     {
-        live.refresh(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
+        live.refresh(scope, &[&ROUTES]).await?;
         let failure = match delete_objects(scope, stack, live).await {
             Ok(true) => {
                 left_images::leave(scope, live, &stack.status).await?;
@@ -98,8 +98,9 @@ async fn delete_objects(scope: &Scope, stack: &Stack, live: &Live) -> Result<boo
         return Ok(false);
     }
 
-    let rest = live.of_kinds(&NETWORK).chain(live.of_kinds(&DATA));
-    all_together(rest.map(|object| execute::delete(&author, object, REASON))).await?;
+    let mut rest = scope.list(&[NETWORK, DATA].concat()).await?;
+    rest.retain(|object| meta::owners(object).is_empty());
+    all_together(rest.iter().map(|object| execute::delete(&author, object, REASON))).await?;
     Ok(true)
 }
 

@@ -14,7 +14,7 @@ use crate::client::{
     Applied, Client, DeleteOptions, ListOptions, PatchKind, Propagation, SharedClient, Target,
     User, WriteOptions,
 };
-use crate::compose::record::Record;
+use crate::compose::record::{Record, RecordedImages};
 use crate::interfaces::fan_out::FanOut;
 use crate::model::authors::current_author;
 use crate::model::shared_images::PushedImages;
@@ -55,6 +55,13 @@ pub(super) struct Scope {
 pub(super) fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>> {
     match result {
         Err(status) if status.is_not_found() => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn if_whole<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(Error::Refused(_)) => Ok(None),
         other => other.map(Some),
     }
 }
@@ -157,8 +164,20 @@ impl Scope {
         namespace: &str,
         options: &ListOptions,
     ) -> Result<Vec<T>> {
+        self.list_containing(namespace, options, "").await
+    }
+
+    /// Like [`Self::list_of`], and decodes only the objects whose JSON contains `word`.
+    pub(super) async fn list_containing<T: Object>(
+        &self,
+        namespace: &str,
+        options: &ListOptions,
+        word: &str,
+    ) -> Result<Vec<T>> {
         let listed = self.client().list(&Target::all(&T::gvr(), namespace), options).await?;
-        let objects = listed.items.iter().map(|bytes| T::from_json(bytes));
+        let finder = memchr::memmem::Finder::new(word);
+        let chosen = listed.items.iter().filter(|bytes| finder.find(bytes).is_some());
+        let objects = chosen.map(|bytes| T::from_json(bytes));
         Ok(objects.collect::<serde_json::Result<_>>().map_err(Status::internal)?)
     }
 
@@ -182,9 +201,12 @@ impl Scope {
         Ok(())
     }
 
+    async fn read<T: DeserializeOwned + Send + 'static>(&self, parts: &Parts) -> Result<T> {
+        unpack(parts, parts.fetch(self.client(), &self.namespace).await?).await
+    }
+
     pub(super) async fn read_record(&self, parts: &Parts) -> Result<Record> {
-        let bytes = parts.fetch(self.client(), &self.namespace).await?;
-        let mut record: Record = unpack(parts, bytes).await?;
+        let mut record: Record = self.read(parts).await?;
         record.add_missing_policies();
         Ok(record)
     }
@@ -195,10 +217,16 @@ impl Scope {
         parts: Option<&Parts>,
     ) -> Result<Option<Record>> {
         let Some(parts) = parts else { return Ok(None) };
-        match self.read_record(parts).await {
-            Err(Error::Refused(_)) => Ok(None),
-            other => other.map(Some),
-        }
+        if_whole(self.read_record(parts).await)
+    }
+
+    /// Like [`Self::read_record_if_whole`], and decodes only the record's images.
+    pub(super) async fn read_images_if_whole(
+        &self,
+        parts: Option<&Parts>,
+    ) -> Result<Option<RecordedImages>> {
+        let Some(parts) = parts else { return Ok(None) };
+        if_whole(self.read(parts).await)
     }
 
     pub(super) async fn write_record(

@@ -131,7 +131,7 @@ async fn close(scope: &Scope) -> Result<bool> {
 
 /// A policy leaves open connections alone, so the pods that may have some are replaced. Their volumes stay.
 async fn end_connections(scope: &Scope, live: &Live) -> Result<()> {
-    let all = live.all_pods().chain(&live.one_offs);
+    let all = live.all_pods().chain(live.one_offs.iter().map(AsRef::as_ref));
     // A pending pod may be running a step of `pre_start`.
     for pod in all.filter(|pod| pods::is_running(pod) || pods::phase(pod) == "Pending") {
         scope.delete(POD, &json!(pod), "the outgoing connections of a copy are turned off").await?;

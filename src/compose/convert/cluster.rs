@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use k8s_openapi::Resource;
@@ -23,8 +24,10 @@ pub(crate) struct Cluster {
     pub nodes: Vec<Value>,
     /// All PVCs of the namespace.
     pub claims: Vec<Value>,
-    /// The stack's workloads and pods.
-    pub deployed: Vec<Value>,
+    /// The stack's workloads.
+    pub workloads: Vec<Arc<Value>>,
+    /// The stack's pods.
+    pub pods: Vec<Arc<Pod>>,
     /// The node that gets new absolute bind mounts, if it can.
     pub preferred_node: Option<String>,
 }
@@ -54,9 +57,12 @@ impl ClusterState {
             state.claims.insert(meta::name(claim).to_owned(), decode(claim)?);
         }
 
-        for object in &cluster.deployed {
+        for pod in &cluster.pods {
+            state.add_pod(pod);
+        }
+
+        for object in &cluster.workloads {
             match meta::text(object, &["kind"]) {
-                Pod::KIND => state.add_pod(&decode(object)?),
                 Deployment::KIND => state.add_workload(Deployment::KIND, object),
                 Job::KIND => state.add_workload(Job::KIND, object),
                 _ => {}

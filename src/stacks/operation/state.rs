@@ -37,7 +37,7 @@ pub(super) fn startable_pods<'a>(live: &'a Live, workload: &Value) -> Vec<&'a Po
 /// Whether none of a service's containers runs, including those of scheduled runs and of pods that are being
 /// deleted.
 pub(super) fn has_stopped(live: &Live, workload: &Value) -> bool {
-    let mut owners = live.one_offs.iter().filter_map(Object::controller);
+    let mut owners = live.one_offs.iter().filter_map(|pod| pod.controller());
     if owners.any(|owner| owner.uid == meta::uid(workload)) {
         return false;
     }

@@ -110,7 +110,7 @@ impl<'a> Transition<'a> {
 
     /// An earlier deployment that has failed may have left entries. They stay as long as their pods do.
     fn former_ports(&self, wanted: &Value, current: &Value) -> String {
-        let pods = self.live.pods_of(wanted).iter();
+        let pods = self.live.pods_of(wanted).into_iter();
         let revisions =
             pods.filter_map(|pod| pod.label(POD_TEMPLATE_HASH).or(pod.label(REVISION_HASH)));
         let revisions = BTreeSet::from_iter(revisions);

@@ -157,7 +157,7 @@ impl Planner<'_> {
         let Some(current) = live.current_set(workload) else { return };
 
         let earlier =
-            live.sets_of(workload).iter().filter(|set| meta::uid(set) != meta::uid(current));
+            live.sets_of(workload).into_iter().filter(|set| meta::uid(set) != meta::uid(current));
         let active = earlier.filter(|set| set["spec"]["replicas"] != 0 && !meta::is_deleting(set));
         self.steps.extend(active.cloned().map(Step::Delete));
     }
@@ -182,7 +182,7 @@ impl Planner<'_> {
         let rolls_back = annotation(workload, AUTO_ROLLBACK) == "true"
             && progressing["reason"] != "NewReplicaSetAvailable";
         let failure = current.iter().find_map(|pod| crash(workload, pod, self.is_recovering(pod)));
-        if let Some(text) = failure.filter(|_text| !rolls_back) {
+        if !rolls_back && let Some(text) = failure {
             return State::new(Phase::Failed, text);
         }
         if is_scheduled(workload) && counts.is_ready() {
@@ -408,7 +408,57 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::compose::record::Record;
+    use crate::model::stack::kind::Rollout;
     use crate::object::annotations::RESTART;
+    use crate::stacks::live::Live;
+    use crate::stacks::plan::clocks::Clocks;
+
+    /// Returns the phases of a service whose pod was `created` then, and keeps crashing after 15 seconds. The
+    /// deployment is submitted at 01:00, and looks at the pod after each of the `delays`.
+    fn phases_of_crashing_pod(created: &str, delays: [Duration; 3]) -> [Phase; 3] {
+        let submitted = "2026-01-01T01:00:00Z";
+        let last = json!({"exitCode": 1, "startedAt": "2026-01-01T00:59:00Z",
+            "finishedAt": "2026-01-01T00:59:15Z"});
+        let mut rollout = Rollout::default();
+        rollout.author.time = submitted.to_owned();
+        let mut clocks = Clocks::default();
+
+        let mut restarts = 20;
+        delays.map(|delay| {
+            let now = time::parse(submitted).unwrap() + delay;
+            restarts += 1;
+            let status = json!({"state": {"running": {"startedAt": time::seconds(now)}},
+                "lastState": {"terminated": last}, "restartCount": restarts});
+            let pod = json!({"metadata": {"uid": "web", "creationTimestamp": created},
+                "status": {"phase": "Running", "containerStatuses": [status]}});
+            let pod = Pod::from_value(pod).unwrap();
+
+            let facts = Facts {
+                record: &Record::default(),
+                live: &Live::default(),
+                is_rollback: false,
+                is_restore: false,
+                unstored_builds: &[],
+                now,
+            };
+            clocks.begin(delay);
+            let mut planner =
+                Planner { facts, rollout: &mut rollout, clocks: &mut clocks, steps: Vec::new() };
+            let workload = json!({"kind": "Deployment", "spec": {"replicas": 1}});
+            planner.state(&ServiceRecord::default(), &workload, &[&pod]).phase
+        })
+    }
+
+    #[test]
+    fn only_a_pod_that_was_crashing_before_the_deployment_gets_time_to_recover() {
+        let delays = [Duration::ZERO, RECOVERY_TIME / 2, RECOVERY_TIME];
+        assert_eq!(
+            phases_of_crashing_pod("2026-01-01T00:00:00Z", delays),
+            [Phase::Started, Phase::Started, Phase::Failed]
+        );
+        assert_eq!(phases_of_crashing_pod("2026-01-01T01:00:00Z", delays), [Phase::Failed; 3]);
+    }
 
     fn pod(policy: &str, state: Value, restarts: u32) -> Pod {
         let status = json!({"state": state, "lastState": {"terminated": {"exitCode": 1}}, "restartCount": restarts});

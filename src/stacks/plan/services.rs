@@ -63,7 +63,7 @@ impl<'f> Planner<'f> {
                     self.clocks.wake_within(Duration::ZERO);
                 }
                 None => {
-                    let replaced = live.pods_of(&service.manifest).iter();
+                    let replaced = live.pods_of(&service.manifest).into_iter();
                     let replaced = replaced.filter(|pod| progress.replaces.contains(pod.uid()));
                     self.steps.extend(replaced.map(|pod| Step::Delete(pod.to_value())));
                     let manifest = self.manifest(service, &progress);

@@ -34,7 +34,7 @@ fn has_ended(workload: &Value, live: &Live) -> bool {
         pod.metadata.deletion_timestamp.is_some()
             && (pods::terminated(pod).is_some() || pods::is_stopped(pod))
     };
-    meta::is_deleting(workload) && live.pods_of(workload).iter().all(has_exited)
+    meta::is_deleting(workload) && live.pods_of(workload).into_iter().all(has_exited)
 }
 
 /// Returns the next step in stopping these live workloads.
@@ -47,7 +47,7 @@ pub(in crate::stacks) fn next<'a>(
         let pods = live.pods_of(workload);
         let is_overdue =
             |pod: &Pod| pod.metadata.deletion_timestamp.is_some() && !is_stopping(pod, now);
-        meta::is_deleting(workload) && !pods.is_empty() && pods.iter().all(is_overdue)
+        meta::is_deleting(workload) && !pods.is_empty() && pods.into_iter().all(is_overdue)
     };
     let left = Vec::from_iter(workloads.iter().copied().filter(|workload| !is_stuck(workload)));
     let working = left.iter().filter(|workload| !has_ended(workload, live));

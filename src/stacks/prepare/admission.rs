@@ -1,6 +1,6 @@
 //! Asks the API server in dry runs whether it would take a revision's objects, and the pods of its workloads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use serde_json::json;
@@ -8,22 +8,25 @@ use serde_json::json;
 use super::Preparation;
 use crate::client::{Target, User, WriteOptions};
 use crate::compose::convert::External;
-use crate::compose::record::Record;
+use crate::compose::record::{Pull, Record};
 use crate::model::stack::pods;
 use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;
 use crate::stacks::error::{Error, Refusals, Result};
 use crate::stacks::execute::{adapted_to, get_own, needs_replacement};
 use crate::stacks::managed_fields::with_own_template;
-use crate::stacks::objects::{PVC, display_name, kind, pod_of};
+use crate::stacks::objects::{DEPLOYMENT, PVC, display_name, image, kind, pod_of};
 use crate::stacks::together::together;
 
 /// The user who creates the pods of Deployments. Admission treats the other workloads' controllers alike.
 const POD_CREATOR: &str = "system:serviceaccount:kube-system:replicaset-controller";
 
 /// A service's pod as admission would change it.
+#[derive(Default)]
 pub(super) struct Admitted {
     pub pod: Pod,
+    /// Whether it is a pod that runs already, so that the server has not been asked now.
+    pub is_earlier: bool,
     /// Why a quota has no room for one more pod.
     pub over_quota: Option<String>,
     /// Why the pod is refused for another reason. No node is then asked for its image.
@@ -136,6 +139,46 @@ impl Preparation<'_> {
         )))
     }
 
+    /// Returns a ready pod of each unchanged service among `names`. It shows what admission makes of the
+    /// service's template, so the service needs no dry run unless it gets a new pod.
+    pub(super) async fn admitted_earlier(
+        &self,
+        record: &Record,
+        names: &[String],
+        latest: Option<&Record>,
+    ) -> Result<BTreeMap<String, Admitted>> {
+        let mut found = BTreeMap::new();
+        let Some(latest) = latest else { return Ok(found) };
+        // Pod Security may have become stricter, and a refusal limits what the nodes are asked.
+        if self.is_guarded().await? {
+            return Ok(found);
+        }
+
+        // A pull needs the pull secrets that a pod would get now.
+        let pulling = record.services.values().filter(|own| matches!(own.pull, Pull::After(_)));
+        let pulled = BTreeSet::from_iter(pulling.map(|own| image(&own.workload.object)));
+
+        for name in names.iter().filter(|name| self.unchanged.contains(*name)) {
+            let earlier = &latest.services[name];
+            let Some(workload) = self.live.get(&earlier.manifest) else { continue };
+            // The pod of a DaemonSet is bound to its node, unlike its template.
+            if !DEPLOYMENT.matches(workload) || pulled.contains(image(workload)) {
+                continue;
+            }
+
+            let mut current = self.live.current_pods(workload).into_iter();
+            let ready =
+                current.find(|pod| pods::is_ready(pod) && pods::image(pod) == earlier.image);
+            if let Some(pod) = ready.cloned() {
+                found.insert(
+                    name.clone(),
+                    Admitted { pod, is_earlier: true, ..Admitted::default() },
+                );
+            }
+        }
+        Ok(found)
+    }
+
     /// The author may create the workload, and so can have its controller make this request anyway.
     pub(super) async fn admit(&self, workload: &Value) -> Result<Admitted> {
         let scope = self.scope();
@@ -158,7 +201,7 @@ impl Preparation<'_> {
         {
             Ok(admitted) => {
                 let pod = Pod::from_value(admitted).map_err(Status::internal)?;
-                return Ok(Admitted { pod, over_quota: None, refusal: None });
+                return Ok(Admitted { pod, ..Admitted::default() });
             }
             Err(status) => status,
         };
@@ -171,13 +214,13 @@ impl Preparation<'_> {
             return Err(status.into());
         }
         if !is_about_quota(&status.message) {
-            return Ok(Admitted { pod, over_quota: None, refusal: Some(status.message) });
+            return Ok(Admitted { pod, refusal: Some(status.message), ..Admitted::default() });
         }
 
         // Quotas are checked last, so all else has passed.
         pod.spec.get_or_insert_default().image_pull_secrets =
             account.and_then(|account| account.image_pull_secrets);
-        Ok(Admitted { pod, over_quota: Some(status.message), refusal: None })
+        Ok(Admitted { pod, over_quota: Some(status.message), ..Admitted::default() })
     }
 }
 

@@ -212,7 +212,7 @@ impl Preparation<'_> {
         for set in self
             .live
             .sets_of(workload)
-            .iter()
+            .into_iter()
             .filter(|set| set["status"]["readyReplicas"].as_i64() > Some(0))
         {
             let mut template = template(set).clone();

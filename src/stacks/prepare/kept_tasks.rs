@@ -95,7 +95,7 @@ impl Preparation<'_> {
         };
 
         let all = self.live.pods_of(workload);
-        !all.is_empty() && all.iter().all(is_failing)
+        !all.is_empty() && all.into_iter().all(is_failing)
     }
 
     /// Leaves out the finished tasks of the latest revision whose settings are the same.

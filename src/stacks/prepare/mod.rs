@@ -90,15 +90,19 @@ struct Preparation<'a> {
     report: Report<'a>,
 }
 
+/// `earlier` is a former reading of the stack's objects, which saves decoding those that have not changed.
 pub(super) async fn run(
     scope: &Scope,
     stack: &Stack,
     rollout: &Rollout,
+    earlier: Live,
     report: Report<'_>,
 ) -> Result<Finished> {
-    let mut preparation = Preparation::new(scope, stack, rollout, report).await?;
     let parts = stack.status.latest_accepted().and_then(|revision| revision.record.as_ref());
-    let latest = scope.read_record_if_whole(parts).await?;
+    let (latest, mut preparation) = tokio::try_join!(
+        scope.read_record_if_whole(parts),
+        Preparation::new(scope, stack, rollout, earlier, report)
+    )?;
 
     let Prepared { mut record, mut found } = match (&stack.spec.copy, &stack.spec.update) {
         (Some(request), _) => Box::pin(preparation.copy_original(request, rollout)).await?,
@@ -119,7 +123,7 @@ pub(super) async fn run(
     preparation.unchanged = preparation.unchanged_services(&record, latest.as_ref());
     preparation.validate(&record, &names, &mut found.warnings).await?;
 
-    let pods = preparation.admit_all(&mut record, &names).await?;
+    let pods = preparation.admit_all(&mut record, &names, latest.as_ref()).await?;
     preparation.check_ports(&record, &pods, rollout.prune).await?;
     if stack.spec.project.is_some() && !stack.spec.variables_only {
         // So far, the record has only the images of the services that the deployment leaves alone.
@@ -152,7 +156,7 @@ pub(super) async fn run(
     // Whoever reads a record gets it with these.
     record.add_missing_policies();
     let is_same = latest.is_some_and(|latest| latest.has_content_of(&record));
-    let same_record = parts.filter(|_parts| is_same).cloned();
+    let same_record = if is_same { parts.cloned() } else { None };
     Ok(Finished { prepared: Prepared { record, found }, same_record })
 }
 
@@ -191,12 +195,14 @@ impl<'a> Preparation<'a> {
         scope: &Scope,
         stack: &'a Stack,
         rollout: &Rollout,
+        mut live: Live,
         report: Report<'a>,
     ) -> Result<Self> {
+        live.refresh(scope, &[&NETWORK, &ROUTES, &DATA]).await?;
         Ok(Self {
             stack,
             author: scope.author(&rollout.author).await?,
-            live: Live::read(scope, &[&NETWORK, &ROUTES, &DATA]).await?,
+            live,
             nodes: scope.list_of("", &ListOptions::default()).await?,
             claims: scope.select(&[PVC], "").await?,
             unchanged: BTreeSet::new(),
@@ -219,18 +225,22 @@ impl<'a> Preparation<'a> {
         &self,
         record: &mut Record,
         names: &[String],
+        latest: Option<&Record>,
     ) -> Result<BTreeMap<String, Admitted>> {
-        let workloads = names.iter().map(|name| &record.services[name].workload.object);
-        let results = together(workloads.map(|workload| self.admit(workload))).await;
+        let mut pods = self.admitted_earlier(record, names, latest).await?;
 
-        let mut pods = BTreeMap::new();
-        for (name, admitted) in names.iter().zip(results) {
-            let admitted = admitted?;
+        let others = Vec::from_iter(names.iter().filter(|name| !pods.contains_key(*name)));
+        let workloads = others.iter().map(|name| &record.services[*name].workload.object);
+        let results = together(workloads.map(|workload| self.admit(workload))).await;
+        for (name, admitted) in others.into_iter().zip(results) {
+            pods.insert(name.clone(), admitted?);
+        }
+
+        for (name, admitted) in &pods {
             if let Some(service) = record.services.get_mut(name) {
                 let own = image(&service.workload.object);
                 service.image = admitted.image().unwrap_or(own).to_owned();
             }
-            pods.insert(name.clone(), admitted);
         }
         Ok(pods)
     }
@@ -255,6 +265,13 @@ impl<'a> Preparation<'a> {
             let Some(mut adapted) = refusals.note(adapted)? else { continue };
 
             self.force_new_pods(name, &mut adapted);
+
+            // An unchanged service may still need a new pod, for example because its tag has moved.
+            let needs_pod = adapted.progress.is_changed || adapted.progress.runs_again;
+            let admitted = match admitted.is_earlier && needs_pod {
+                true => &self.admit(&record.services[name].workload.object).await?,
+                false => admitted,
+            };
             refusals.note(self.check_room(record, name, admitted, &mut adapted).await)?;
             if record.is_applied(name) {
                 self.renew_claims(&mut adapted, &mut found.renewed_claims);

@@ -125,7 +125,8 @@ impl Preparation<'_> {
         }
 
         let pod = Box::new(wanted.pod.clone());
-        let old_pods = self.live.pods_of(manifest).iter().chain(wanted.running.iter().copied());
+        let old_pods =
+            self.live.pods_of(manifest).into_iter().chain(wanted.running.iter().copied());
         let question = Question::Admit { pod, replaces: uids(old_pods) };
 
         let mut admitting = Vec::new();

@@ -153,12 +153,11 @@ impl Preparation<'_> {
         draft.inputs.secrets = secrets;
         draft.inputs.salt = ids::uid();
         draft.inputs.is_guarded = self.is_guarded().await?;
-        let pods = self.live.all_pods().map(Object::to_value);
         draft.inputs.cluster = Cluster {
             nodes: self.nodes.iter().map(Object::to_value).collect(),
             claims: self.claims.clone(),
-            deployed: self.live.workloads().cloned().chain(pods).collect(),
             preferred_node: draft.inputs.local_node.clone(),
+            ..self.live.as_cluster()
         };
 
         let of_docker = DefaultAddresses::of_nodes(&draft.inputs.cluster.nodes);
@@ -167,7 +166,7 @@ impl Preparation<'_> {
     }
 
     /// Whether Pod Security limits the pods of the stack's namespace.
-    async fn is_guarded(&self) -> Result<bool> {
+    pub(super) async fn is_guarded(&self) -> Result<bool> {
         let namespace = self.scope().get::<Namespace>("", &self.scope().namespace).await?;
         let namespace = namespace.unwrap_or_default().to_value();
         let (policy, _) = parse_namespace_labels(meta::labels(&namespace));
@@ -251,7 +250,7 @@ pub(in crate::stacks) async fn with_found_ports(
     record: &Record,
     is_last_try: bool,
 ) -> Result<Option<Record>> {
-    let preparation = Preparation::new(scope, stack, rollout, &drop).await?;
+    let preparation = Preparation::new(scope, stack, rollout, Live::default(), &drop).await?;
     let secrets = secrets_of(record).collect();
     let submitted = preparation.read_submitted(&record.spec.clone().unwrap_or_default()).await?;
     let mut draft = preparation.draft(submitted, secrets).await?;

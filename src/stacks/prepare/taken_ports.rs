@@ -130,7 +130,7 @@ impl Preparation<'_> {
 
         let options =
             ListOptions { label_selector: STACK_LABEL.to_owned(), ..ListOptions::default() };
-        for pod in scope.list_of::<Pod>("", &options).await? {
+        for pod in scope.list_containing::<Pod>("", &options, "hostPort").await? {
             let node = pods::node(&pod);
             let stays = !node.is_empty() && !pod.is_deleting() && !is_terminal(&pod);
             if stays && !is_own(pod.namespace(), pod.label(STACK_LABEL)) {
@@ -141,7 +141,8 @@ impl Preparation<'_> {
             return Ok(taken);
         }
 
-        for service in scope.list_of::<Service>("", &ListOptions::default()).await? {
+        let all = ListOptions::default();
+        for service in scope.list_containing::<Service>("", &all, "LoadBalancer").await? {
             let stays = is_managed(&service) && !service.is_deleting();
             if stays && !is_own(service.namespace(), service.label(STACK_LABEL)) {
                 let text = describe(Holder::new("Service", service.key()));

@@ -144,9 +144,9 @@ impl Preparation<'_> {
         let stays = keeps_trial
             && !progress.is_changed
             && self.unchanged.contains(&service.workload.service);
-        let sockets = match old_pod.filter(|_pod| !stays) {
-            Some(pod) => nodes::sockets(&self.scope().context.nodes, pod).await,
-            None => None,
+        let sockets = match old_pod {
+            Some(pod) if !stays => nodes::sockets(&self.scope().context.nodes, pod).await,
+            _ => None,
         };
         let declared = outlook
             .services
@@ -157,7 +157,7 @@ impl Preparation<'_> {
             Some(sockets) => listens_on_nothing(sockets, &declared),
             None => old_pod.is_some() && current.is_some_and(stops_first),
         };
-        let is_exclusive = has_exclusive_volumes(manifest, self.live.pods_of(manifest));
+        let is_exclusive = has_exclusive_volumes(manifest, &self.live.pods_of(manifest));
         if ((is_idle && !service.has_order) || is_exclusive) && !stops_first(manifest) {
             stop_first(manifest, current);
         }
@@ -279,7 +279,7 @@ fn listens_on_nothing(sockets: &[Socket], declared: &BTreeSet<u16>) -> bool {
 }
 
 /// Whether a new pod of a workload must wait for the anonymous volumes of one that exists.
-pub(in crate::stacks) fn has_exclusive_volumes(workload: &Value, pods: &[Pod]) -> bool {
+pub(in crate::stacks) fn has_exclusive_volumes(workload: &Value, pods: &[&Pod]) -> bool {
     kind(workload) != "Job"
         && annotation(template(workload), STARTS_FIRST).is_empty()
         && pods.iter().any(|pod| claims::of_pod(pod).any(claims::is_anonymous))

@@ -1,13 +1,17 @@
 //! Partial deployments, stops, starts and restarts, with failed writes and restarts of the controller.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{SETTLE_SECONDS, Simulation};
 use crate::model::stack::kind::{Outcome, Rollback, StackSpec, StackStatus};
 use crate::model::stack::operation::{Action, Operation, OperationOutcome};
-use crate::object::Value;
 use crate::object::lifecycle::NO_DRAIN;
 use crate::object::stack::CONTROLLER;
+use crate::object::{Status, Value};
 use crate::stacks::objects::{DEPLOYMENT, POD, SERVICE, annotation, service_label};
 use crate::stdx::tasks::Tasks;
 
@@ -262,5 +266,30 @@ async fn a_dependent_restarts_after_its_dependency_has_been_updated() {
     assert_eq!(stack.submit(project(["2", "1", "1"])).await, ["start db 2", "start worker 1"]);
     assert_eq!(stack.submit(project(["2", "1", "1"])).await, NO_EVENTS);
     assert_eq!(stack.submit(project(["bad", "1", "1"])).await, ["start db bad"]);
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_service_that_needs_a_new_pod_is_refused_by_admission() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+
+    let asked = Arc::new(Mutex::new(BTreeSet::new()));
+    let noted = asked.clone();
+    stack.world.server.set_gate(move |request, body| {
+        if request.verb != "create" || request.target.gvr != POD.gvr() {
+            return None;
+        }
+        noted.lock().insert(service_label(body).to_owned());
+        (service_label(body) == "db").then(|| Status::failure(403, "Forbidden", "a new policy"))
+    });
+
+    assert_eq!(stack.submit(project(["1", "2", "1"])).await, ["start web 2"]);
+    assert_eq!(*asked.lock(), BTreeSet::from(["web".to_owned()]));
+
+    let again = StackSpec { force_recreate: true, ..project(["1", "2", "1"]) };
+    assert_eq!(stack.submit(again).await, NO_EVENTS);
+    assert_eq!(stack.status().deployment.unwrap().outcome, Outcome::Refused);
     tasks.shutdown().await;
 }

@@ -1,7 +1,10 @@
 //! Tests that services stay with their data.
 
+use k8s_openapi::api::core::v1::Pod;
+
 use super::*;
 use crate::model::storage::SELECTED_NODE;
+use crate::reconcile::Object;
 
 const BACKUP: &str = "{volumes: {db: {}, files: {}, own: {}}, services: {
     db: {image: x, volumes: ['db:/data']},
@@ -52,17 +55,18 @@ fn an_absolute_bind_stays_on_one_node() {
 
     let mut cordoned = two_nodes();
     cordoned.nodes[1]["spec"]["unschedulable"] = json!(true);
-    cordoned.deployed = vec![first.workloads[0].object.clone()];
+    cordoned.workloads = vec![first.workloads[0].object.clone().into()];
     assert_eq!(node_of(&convert_on(cordoned, &with_bind("")), "web"), Some("here"));
 
     // A service that was deployed without a node stays where its pod is.
     let pod = json!({"kind": "Pod", "metadata": {"labels": {SERVICE_LABEL: "web"}},
         "spec": {"nodeName": "away"}});
-    let running = Cluster { deployed: vec![pod], ..two_nodes() };
+    let running = Cluster { pods: vec![Pod::from_value(pod).unwrap().into()], ..two_nodes() };
     assert_eq!(node_of(&convert_on(running, &with_bind("")), "web"), Some("away"));
 
     let on_ssd = with_bind("deploy: {placement: {constraints: [node.labels.disk == ssd]}}");
-    let deployed = Cluster { deployed: vec![first.workloads[0].object.clone()], ..two_nodes() };
+    let workloads = vec![first.workloads[0].object.clone().into()];
+    let deployed = Cluster { workloads, ..two_nodes() };
     let moved = convert_on(deployed, &on_ssd);
     assert_eq!(node_of(&moved, "web"), Some("away"));
     assert!(moved.warnings[0].contains("leaves here"));
