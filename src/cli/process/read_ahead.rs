@@ -15,7 +15,9 @@ use std::io;
 use std::ops::Range;
 
 /// The length of each mapping. A shorter one wastes less, but a mapping takes about 200 bytes in the kernel.
-const MAPPING_BYTES: usize = 32 << 10;
+const MAPPING_BYTES: usize = 16 << 10;
+/// Keeps a large development build far from `vm.max_map_count`, which is 65,530 by default.
+const MAPPINGS_MAX: usize = 8192;
 
 /// Limits the read-ahead of this process's code. Call it after start-up, which gains from long reads.
 pub(crate) fn limit() {
@@ -40,14 +42,20 @@ fn parse_addresses(line: &str) -> Option<Range<usize>> {
     Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
 }
 
-/// Divides a mapping of code into mappings of [`MAPPING_BYTES`].
+/// Returns the length of the parts into which `code` is divided.
+fn part_bytes(code: &Range<usize>) -> usize {
+    code.len().div_ceil(MAPPINGS_MAX).next_power_of_two().max(MAPPING_BYTES)
+}
+
+/// Divides a mapping of code into short mappings.
 ///
 /// The kernel joins neighbours that have the same flags, so every second one gets `MADV_DONTDUMP`. That flag
 /// has no other effect here, because a core dump leaves out unmodified code by default.
 fn divide(code: Range<usize>) -> io::Result<()> {
-    for start in code.clone().step_by(MAPPING_BYTES).skip(1).step_by(2) {
+    let part = part_bytes(&code);
+    for start in code.clone().step_by(part).skip(1).step_by(2) {
         let address = std::ptr::without_provenance_mut(start);
-        let length = MAPPING_BYTES.min(code.end - start);
+        let length = part.min(code.end - start);
 
         // SAFETY: this advice changes neither the contents nor the protection of any memory.
         #[allow(unsafe_code)]
@@ -74,7 +82,13 @@ mod tests {
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
         let mappings = maps.lines().filter_map(parse_addresses);
         let parts: Vec<_> = mappings.filter(|part| code.contains(&part.start)).collect();
-        assert!(parts.iter().all(|part| part.len() <= MAPPING_BYTES));
-        assert_eq!(parts.len(), code.len().div_ceil(MAPPING_BYTES));
+        assert!(parts.iter().all(|part| part.len() <= part_bytes(&code)));
+        assert_eq!(parts.len(), code.len().div_ceil(part_bytes(&code)));
+    }
+
+    #[test]
+    fn larger_code_gets_longer_mappings() {
+        assert_eq!(part_bytes(&(0..100_000_000)), MAPPING_BYTES);
+        assert_eq!(part_bytes(&(0..1_000_000_000)), 128 << 10);
     }
 }
