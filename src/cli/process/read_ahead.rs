@@ -4,12 +4,12 @@
 //! MiB. The code that a node keeps running is spread thinly over the executable. So whenever a host that is
 //! short of memory has dropped that code, the kernel would bring back several times as much.
 //!
-//! Since Linux 6.17, the kernel does not read code beyond the end of a mapping, so this module divides the code
-//! into many short mappings. Older kernels still read ahead. They no longer map those pages, though, and
-//! therefore drop them first.
+//! Since Linux 6.17, the kernel does not read code beyond the end of a mapping, so this module divides the
+//! code into many short mappings. Older kernels still read ahead. They no longer map those pages, though,
+//! and therefore drop them first.
 //!
-//! `MADV_RANDOM` is no alternative. Linux 6.17 ignores it for code. And from Linux 6.3 on, it hides the use of
-//! a page from the kernel, which then drops the busiest code as readily as code that never runs.
+//! `MADV_RANDOM` is no alternative. Linux 6.17 ignores it for code. And from Linux 6.3 on, it hides the use
+//! of a page from the kernel, which then drops the busiest code as readily as code that never runs.
 
 use std::io;
 use std::ops::Range;
