@@ -29,6 +29,20 @@ const SIZE: [&str; 4] = ["spec", "resources", "requests", "storage"];
 
 /// Takes the steps in order, and stops at the first that fails. The caller takes [`Step::FindPorts`].
 pub(super) async fn run(author: &Author, steps: &[Step], rollout: &mut Rollout) -> Result<()> {
+    let result = take_all(author, steps, rollout).await;
+
+    // A refusal ends the deployment. The marked pods then stay, and a later update may give them successors.
+    if matches!(result, Err(Error::Refused(_))) {
+        for step in steps {
+            if let Step::SkipDrain(pod) = step {
+                stop_marks::allow_drain(&author.scope, pod).await?;
+            }
+        }
+    }
+    result
+}
+
+async fn take_all(author: &Author, steps: &[Step], rollout: &mut Rollout) -> Result<()> {
     let are_unordered =
         |first: &Step, second: &Step| unordered(first).is_some() && unordered(second).is_some();
 

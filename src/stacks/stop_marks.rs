@@ -63,6 +63,11 @@ pub(super) async fn skip_drain(scope: &Scope, pod: &Pod) -> Result<()> {
     annotate(scope, pod, json!({NO_DRAIN: "true"})).await
 }
 
+/// Undoes [`skip_drain`] for a pod that stays after all.
+pub(super) async fn allow_drain(scope: &Scope, pod: &Pod) -> Result<()> {
+    annotate(scope, pod, json!({NO_DRAIN: null})).await
+}
+
 /// Lets a pod run. With a `request`, its container starts again even if it runs or has ended.
 pub(super) async fn resume(scope: &Scope, pod: &Pod, request: Option<&str>) -> Result<()> {
     let mut annotations = json!({STOPPED: null});

@@ -164,6 +164,26 @@ async fn only_a_pod_without_a_successor_beside_it_skips_the_drain() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pod_whose_removal_is_refused_keeps_its_drain() {
+    let tasks = Tasks::new();
+    let mut stack = Simulation::new(1, &tasks);
+    stack.submit(project(["1", "1", "1"])).await;
+
+    stack.world.server.set_gate(|request, _| {
+        let is_refused = request.verb == "delete" && request.target.gvr == DEPLOYMENT.gvr();
+        is_refused.then(|| Status::failure(403, "Forbidden", "a new policy"))
+    });
+    let mut pruning = StackSpec { prune: true, ..project(["1", "1", "1"]) };
+    let services = &mut pruning.project.as_mut().unwrap()["services"];
+    services.as_object_mut().unwrap().remove("worker");
+
+    stack.request("prune".to_owned(), |stack| stack.spec = pruning);
+    assert!(stack.undrained_services().await.is_empty());
+    assert!(json!(stack.status()).to_string().contains("a new policy"));
+    tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_service_that_is_left_alone_keeps_its_access_control() {
     let tasks = Tasks::new();
     let mut stack = Simulation::new(1, &tasks);
