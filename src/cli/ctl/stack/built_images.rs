@@ -18,6 +18,7 @@ use crate::compose::project::model::Project;
 use crate::model::shared_images::reference::canonical_name;
 use crate::model::shared_images::{ImageId, SharedImage};
 use crate::model::stack::SHARE_IMAGES;
+use crate::model::stack::images::familiar_name;
 use crate::model::stack::kind::{Stack as StackObject, StackSpec};
 
 /// The most builds at a time, unless the host has fewer cores. They share its memory with running services.
@@ -45,10 +46,13 @@ impl Order<'_> {
         self.is_on_node && is_new && !self.imports
     }
 
-    /// Whether the stack has this build already, so that the cluster keeps it without another push.
+    /// Whether the stack has this build already, so that the cluster keeps it without another push. The spec
+    /// alone does not show that, because it also names the builds of a refused deployment.
     fn repeats(&self, service: &str, name: &str) -> bool {
-        let earlier = self.basis.and_then(|basis| basis.spec.builds.get(service));
-        earlier.is_some_and(|earlier| earlier == name)
+        self.basis.is_some_and(|basis| {
+            basis.spec.builds.get(service).is_some_and(|earlier| earlier == name)
+                && basis.status.kept_images.contains(familiar_name(name))
+        })
     }
 
     fn jobs(&self, stack: &str) -> Vec<Job<'_>> {
