@@ -191,4 +191,14 @@ mod tests {
         assert_eq!(find("ClusterRoleBinding", "system:node").get("subjects"), None);
         assert!(!rules_of_default("system:node").unwrap().is_empty());
     }
+
+    /// Without this right, the controller polls, and each update of a stack with data takes a second longer.
+    #[test]
+    fn the_stack_controller_may_watch_its_copies() {
+        let rules = rules_of_default("clusterd:stacks").unwrap();
+        let has = |list: &[String], wanted: &str| list.iter().any(|item| item == wanted);
+        let allows =
+            |rule: &Rule| has(&rule.resources, "volumeoperations") && has(&rule.verbs, "watch");
+        assert!(rules.iter().any(allows));
+    }
 }
