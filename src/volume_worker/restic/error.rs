@@ -25,6 +25,8 @@ pub(crate) enum Error {
     OutOfMemory,
     #[error("restic made no progress for {0:?}; check that the backup repository is reachable")]
     Stalled(Duration),
+    #[error("restic was ended, because the rest of its work is not needed")]
+    Enough,
     #[error("cannot understand restic's output: {0}")]
     Output(#[from] serde_json::Error),
     #[error("the repository has no complete backup {0:?}; retention may have removed it")]

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 
 use super::error::{Cause, Result};
 use super::locks;
@@ -22,23 +21,6 @@ const UNOWNED_AGE_MIN: SignedDuration = SignedDuration::from_hours(24);
 pub(crate) fn list(repository: &Repository) -> Result<Vec<Backup>> {
     let restic = Restic::new(repository)?;
     Ok(snapshots::load(&restic)?.iter().filter_map(Snapshot::backup).collect())
-}
-
-/// What `restic stats --json` prints.
-#[derive(Deserialize)]
-struct Statistics {
-    snapshots_count: usize,
-}
-
-/// Whether the repository has all these snapshots. It fails unless their directories can be read, and the
-/// index has all their data. restic checks as much of the snapshot that a new backup builds on.
-pub(crate) fn confirm(repository: &Repository, ids: &[String]) -> Result<bool> {
-    let mut arguments = vec!["stats", "--json", "--mode=raw-data"];
-    arguments.extend(ids.iter().map(String::as_str));
-
-    // restic only warns of a snapshot that it does not find.
-    let json = Restic::new(repository)?.query(&arguments)?;
-    Ok(serde_json::from_str::<Statistics>(&json)?.snapshots_count == ids.len())
 }
 
 /// Removes backups, and with `prune` frees their space. Returns false if another cluster or program is using

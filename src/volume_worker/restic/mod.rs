@@ -4,6 +4,7 @@
 
 mod backup;
 mod cache;
+mod confirmation;
 mod error;
 mod holder;
 mod link_targets;
@@ -21,6 +22,7 @@ mod view;
 
 pub(super) use backup::backup;
 pub(crate) use cache::CACHE_DIRECTORY;
-pub(super) use maintenance::{check, confirm, forget, list, rebuild_index};
+pub(super) use confirmation::confirm;
+pub(super) use maintenance::{check, forget, list, rebuild_index};
 pub(super) use restore::{restore, test_restore};
 pub(super) use seed::seed;

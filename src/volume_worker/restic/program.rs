@@ -92,11 +92,16 @@ impl<'a> Restic<'a> {
             Ok(())
         })?;
 
-        let without_output =
-            ["-c", r#"exec "$0" "$@" >/dev/null"#, PROGRAM, "dump", "--no-lock", id, "/"];
-        self.run(&mut self.command_on(&self.holder.name, "/bin/sh", &without_output), &mut |_| {
+        self.run(&mut self.redirected(">/dev/null", &["dump", "--no-lock", id, "/"]), &mut |_| {
             Ok(())
         })
+    }
+
+    /// Like [`Self::command`], with a redirection of the shell.
+    pub(super) fn redirected(&self, redirection: &'static str, arguments: &[&str]) -> Command {
+        let script = format!(r#"exec "$0" "$@" {redirection}"#);
+        let arguments = [&["-c", script.as_str(), PROGRAM], arguments].concat();
+        self.command_on(&self.holder.name, "/bin/sh", &arguments)
     }
 
     /// Removes the locks with this host name, and those that restic itself takes for abandoned.

@@ -396,6 +396,21 @@ fn a_backup_is_not_confirmed_without_its_snapshot_or_the_index_of_its_data() {
 }
 
 #[test]
+fn no_backup_is_confirmed_while_a_pack_is_gone_or_cut_short() {
+    for damage in ["-delete", "-exec truncate --size=1000 {} +"] {
+        let Some(fixture) = Fixture::new() else { return };
+        fixture.shell("head -c 300000 /dev/urandom >file");
+        let ids = [fixture.backup().unwrap().id];
+        assert!(confirm(&fixture.repository, &[]).unwrap());
+
+        fixture.shell("chmod -R u+w ../repository/data");
+        fixture.shell(&format!("find ../repository/data -type f -size +100k {damage}"));
+        assert_fails(confirm(&fixture.repository, &ids), Cause::Damaged);
+        assert_fails(confirm(&fixture.repository, &[]), Cause::Damaged);
+    }
+}
+
+#[test]
 fn huge_holes_are_refused_whenever_they_appear() {
     let Some(fixture) = Fixture::new() else { return };
     for result in [fixture.disturbed_backup("", "truncate -s 1T hole"), fixture.backup()] {

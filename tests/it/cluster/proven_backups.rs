@@ -62,6 +62,26 @@ fn backups_are_turned_on_tested_and_restored_from_the_kit() {
     restore_from_the_kit(&site);
 }
 
+#[test]
+fn a_backup_on_request_never_counts_on_data_that_the_repository_has_lost() {
+    if !installed("restic") {
+        return;
+    }
+    let Some(site) = DevCluster::start("lost-pack", "1", "").map(Site) else { return };
+    start_database(&site);
+    enable_backups(&site);
+    site.on_host("head -c 300000 /dev/urandom >\"$(echo data/storage/pvc-*/data)/large\"");
+
+    eventually("a backup is reused", || {
+        site.0.ctl("volume backup data").contains("nothing has changed").then_some(())
+    });
+    site.on_host("find backups/volumes/data -type f -size +100k -delete");
+
+    // Requests fail until the index has been rebuilt.
+    eventually("a backup succeeds", || site.0.try_ctl("volume backup data").ok());
+    assert!(site.0.ctl("volume verify data").contains("has passed the pod's check"));
+}
+
 fn start_database(site: &Site) {
     site.on_host(MAKE_IMAGE);
     site.on_host("clusterd ctl image push db:1");

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 
-use super::unchanged::RecentBackups;
+use super::requested::RecentBackups;
 use super::{access, check_ready};
 use crate::model::volume_copies::Request;
 use crate::reconcile::{Object, ObjectKey};
@@ -103,10 +103,9 @@ async fn back_up_together(
     };
     let mut backups = run_in_turn(state, &origins, options, on_progress).await?;
 
-    // The node has only compared the files. Whoever asks for a backup is about to rely on it.
+    // The node has not looked for the data that the repository should already have.
     if let Some(recent) = request
-        && backups.iter().any(|backup| recent.contains(&backup.id))
-        && !recent.are_present(state).await
+        && !recent.accepts(state, &backups).await
     {
         let options = BackupOptions { is_manual: true, ..BackupOptions::default() };
         backups = run_in_turn(state, &origins, options, on_progress).await?;

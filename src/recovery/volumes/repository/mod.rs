@@ -5,7 +5,7 @@ mod expiry;
 pub(super) mod images;
 mod maintenance;
 mod repaired;
-mod unchanged;
+mod requested;
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Secret;
 
 pub(super) use self::backup::{back_up, backed_up_with, has_lost_newest};
 pub(super) use self::maintenance::start;
-pub(super) use self::unchanged::RecentBackups;
+pub(super) use self::requested::RecentBackups;
 use super::calls::run_here;
 use super::error::{Error, Result};
 use super::settings::RepositoryAccess;

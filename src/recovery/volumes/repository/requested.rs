@@ -1,8 +1,9 @@
-//! Lets a recent backup on request stand for a new one, if its volume has not changed.
+//! Confirms the backups that a request has made or found, because whoever asks is about to rely on them.
 //!
-//! Each command of restic takes half a second to derive the key from the password. So while the nodes compare
-//! the volumes with those backups, one command confirms that the repository still has all of them. If it
-//! does not, the nodes make new backups.
+//! A recent backup on request stands for a new one if its volume has not changed. Each command of restic
+//! takes half a second to derive the key from the password. So while the nodes compare the volumes with those
+//! backups, one job confirms that the repository still has all of them. If it does not, the nodes make new
+//! backups. A request without recent backups runs that job after its first new backup.
 
 use futures::future::{try_join, try_join_all};
 use jiff::Timestamp;
@@ -29,7 +30,19 @@ const LEADER: &str = "";
 /// The backups that may answer one request. They are all of one namespace.
 pub(in crate::recovery::volumes) struct RecentBackups {
     backups: Vec<Backup>,
-    are_present: OnceCell<bool>,
+    /// All volumes of the request.
+    volumes: Vec<Origin>,
+    finding: OnceCell<Finding>,
+}
+
+/// What the repository has been found to hold, since the request.
+#[derive(Clone, Copy)]
+enum Finding {
+    Whole,
+    /// A recent backup is gone, or the repository could not be examined.
+    Unconfirmed,
+    /// Data is lost, to which a new backup may refer too.
+    Damaged,
 }
 
 impl RecentBackups {
@@ -45,7 +58,9 @@ impl RecentBackups {
             });
             backups.retain(|backup| deployed <= backup.time);
         }
-        Self { backups, are_present: OnceCell::new() }
+
+        let volumes = volumes.iter().map(|volume| volume.origin.clone()).collect();
+        Self { backups, volumes, finding: OnceCell::new() }
     }
 
     /// Returns the backups with which a node can compare these volumes and their descriptions.
@@ -61,34 +76,50 @@ impl RecentBackups {
         self.backups.iter().any(|backup| short_id(&backup.id) == short_id(id))
     }
 
-    /// Confirms the backups before anybody needs the result. It never returns.
+    /// Confirms the recent backups before anybody needs the result. It never returns.
     pub async fn confirm_ahead<T>(&self, state: &State) -> T {
-        self.are_present(state).await;
+        if !self.backups.is_empty() {
+            self.finding(state).await;
+        }
         std::future::pending().await
     }
 
-    /// Whether the repository has been found to have all these backups, since the request.
-    pub(super) async fn are_present(&self, state: &State) -> bool {
-        *self.are_present.get_or_init(|| self.confirm_or_report(state)).await
+    /// Whether the backups with which a node has answered can be relied on.
+    pub(super) async fn accepts(&self, state: &State, answer: &[Backup]) -> bool {
+        if answer.iter().all(|backup| backup.was_read_back) {
+            return true;
+        }
+
+        match self.finding(state).await {
+            Finding::Whole => true,
+            Finding::Unconfirmed => !answer.iter().any(|backup| self.contains(&backup.id)),
+            Finding::Damaged => false,
+        }
     }
 
-    async fn confirm_or_report(&self, state: &State) -> bool {
+    async fn finding(&self, state: &State) -> Finding {
+        *self.finding.get_or_init(|| self.confirm_or_report(state)).await
+    }
+
+    async fn confirm_or_report(&self, state: &State) -> Finding {
         let error = match self.confirm(state).await {
-            Ok(are_present) => return are_present,
+            Ok(true) => return Finding::Whole,
+            Ok(false) => return Finding::Unconfirmed,
             Err(error) => error,
         };
-        tracing::info!(%error, "failed to confirm recent backups, so the nodes make new ones");
-
-        // The new backups would refer to the lost data too, so they must be read back.
-        if error.shows_damage() {
-            self.backups.iter().for_each(|backup| report_damage(state, &backup.origin));
+        tracing::info!(%error, "failed to confirm the backups of a request");
+        if !error.shows_damage() {
+            return Finding::Unconfirmed;
         }
-        false
+
+        // This has the next backups read back, and the index rebuilt.
+        self.volumes.iter().for_each(|volume| report_damage(state, volume));
+        Finding::Damaged
     }
 
     async fn confirm(&self, state: &State) -> Result<bool> {
-        let Some(first) = self.backups.first() else { return Ok(false) };
-        let _turn = state.nodes.turn(LEADER, Work::Backup, &first.origin.namespace).await;
+        let Some(first) = self.volumes.first() else { return Ok(false) };
+        let _turn = state.nodes.turn(LEADER, Work::Backup, &first.namespace).await;
         let _shared = state.repository_use.read().await;
 
         let ids = Vec::from_iter(self.backups.iter().map(|backup| backup.id.clone()));
