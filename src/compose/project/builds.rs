@@ -20,7 +20,7 @@ pub(crate) const SERVICE_CONTEXT: &str = "service:";
 /// The longest chain of builds that use each other.
 const DEPTH_MAX: usize = 32;
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Build {
     /// An absolute path, or the URL of a repository.
@@ -56,7 +56,7 @@ pub(crate) struct Build {
     pub inputs: Arc<BuildInputs>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct BuildSecret {
     /// A key of [`BuildInputs::secrets`].
@@ -72,6 +72,13 @@ pub(crate) struct BuildInputs {
     pub bases: BTreeMap<String, Service>,
     /// The secrets as the Compose document has them.
     definitions: BTreeMap<String, Value>,
+}
+
+/// All builds of a project share one of these.
+impl PartialEq for BuildInputs {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
 }
 
 impl Build {

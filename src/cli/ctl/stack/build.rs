@@ -81,13 +81,9 @@ impl Toolchain {
         }
         let own_name = built?;
 
-        let built = LocalImage::inspect(&own_name).await?;
-        let name = name_with_id(image, built.id.as_str());
-        if !built.tags.iter().any(|tag| familiar_name(tag) == familiar_name(&name)) {
-            daemon::tag(&own_name, &name).await?;
-        }
+        let built = name_by_content(&own_name, image).await?;
         daemon::untag(&own_name).await?;
-        Ok(Built { name, image: built })
+        Ok(built)
     }
 
     /// Before release 23, Docker uses BuildKit only on request. Later releases use it if they have the buildx
@@ -104,6 +100,22 @@ impl Toolchain {
         self.release < Some(BUILDKIT_RELEASE)
             || Path::new(&build.context).join(format!("{dockerfile}.dockerignore")).exists()
     }
+}
+
+/// Takes the result of another service's build, which has the name `source`, as the build of `image`.
+pub(super) async fn adopt(source: String, image: &str) -> Result<Built> {
+    daemon::tag(&source, image).await?;
+    name_by_content(&source, image).await
+}
+
+/// Gives the image `source` the name that it has as a build of `image`.
+async fn name_by_content(source: &str, image: &str) -> Result<Built> {
+    let built = LocalImage::inspect(source).await?;
+    let name = name_with_id(image, built.id.as_str());
+    if !built.tags.iter().any(|tag| familiar_name(tag) == familiar_name(&name)) {
+        daemon::tag(source, &name).await?;
+    }
+    Ok(Built { name, image: built })
 }
 
 /// The build of one service, and those of the services whose images it uses.

@@ -1,6 +1,7 @@
 //! Decides which builds of a deployment run at the same time.
 //!
-//! A build waits for an earlier one if it may use that one's image or its cached steps.
+//! A build waits for an earlier one if it may use that one's image or its cached steps. A build that
+//! repeats an earlier one does not run at all.
 
 use std::path::Path;
 
@@ -14,6 +15,8 @@ pub(super) struct Job<'a> {
     pub service: &'a Service,
     pub build: &'a Build,
     pub image: String,
+    /// An earlier service whose build gives the same image.
+    pub twin: Option<&'a str>,
 }
 
 impl Job<'_> {
@@ -38,15 +41,26 @@ impl Job<'_> {
     }
 
     fn may_depend_on(&self, other: &Job<'_>) -> bool {
-        let Some(sources) = self.sources() else { return true };
         let shares_steps = self.build.context == other.build.context
             && self.build.dockerfile == other.build.dockerfile;
+        shares_steps || self.may_use_names_of(other)
+    }
 
-        let is_named = |name: &str| {
+    fn may_use_names_of(&self, other: &Job<'_>) -> bool {
+        let Some(sources) = self.sources() else { return true };
+        other.repositories().any(|name| {
             sources.iter().any(|text| text.contains(name))
                 || self.repositories().any(|own| own == name)
+        })
+    }
+
+    /// Returns the service of the last job that is the same, unless a job since may change the result.
+    pub(super) fn find_twin<'a>(&self, earlier: &[Job<'a>]) -> Option<&'a str> {
+        let is_same = |other: &Job<'_>| {
+            self.build == other.build && self.service.platform == other.service.platform
         };
-        shares_steps || other.repositories().any(is_named)
+        let last = earlier.iter().rfind(|other| is_same(other) || self.may_use_names_of(other))?;
+        is_same(last).then_some(last.name)
     }
 }
 
@@ -87,10 +101,37 @@ mod tests {
             (build("/first", "FROM debian"), "shop-web", 2, 2),
         ] {
             let jobs = vec![
-                Job { name: "base", service, build: &first, image: "shop-base".to_owned() },
-                Job { name: "web", service, build: &second, image: image.to_owned() },
+                Job {
+                    name: "base",
+                    service,
+                    build: &first,
+                    image: "shop-base".to_owned(),
+                    twin: None,
+                },
+                Job { name: "web", service, build: &second, image: image.to_owned(), twin: None },
             ];
             assert_eq!(batches(jobs, jobs_max).len(), expected, "{image} of {second:?}");
         }
+    }
+
+    #[test]
+    fn a_build_repeats_the_same_one_unless_its_base_is_built_between_them() {
+        let text = "services:
+          a: {build: &app {context: ., dockerfile_inline: FROM shop-d}}
+          b: {build: {<<: *app, args: {LEVEL: '1'}}}
+          c: {build: *app}
+          d: {build: {context: ., dockerfile_inline: FROM debian}}
+          e: {build: *app}
+          f: {build: *app, platform: linux/arm64}";
+        let project = crate::compose::project::from_text(text).unwrap();
+
+        let mut jobs = Vec::new();
+        for (name, service) in &project.services {
+            let build = service.build.as_ref().unwrap();
+            let job = Job { name, service, build, image: format!("shop-{name}"), twin: None };
+            jobs.push(Job { twin: job.find_twin(&jobs), ..job });
+        }
+        let twins = Vec::from_iter(jobs.iter().map(|job| job.twin));
+        assert_eq!(twins, [None, None, Some("a"), None, None, None]);
     }
 }

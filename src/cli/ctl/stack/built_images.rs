@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
+use futures::FutureExt;
 use futures::future::join_all;
 
 use super::build::{self, Built, Toolchain};
@@ -61,7 +62,9 @@ impl Order<'_> {
             if let Some(build) = &service.build
                 && self.services.contains(name)
             {
-                jobs.push(Job { name, service, build, image: image_name(stack, name, service) });
+                let image = image_name(stack, name, service);
+                let job = Job { name, service, build, image, twin: None };
+                jobs.push(Job { twin: job.find_twin(&jobs), ..job });
             }
         }
         jobs
@@ -120,10 +123,14 @@ impl BuiltImages {
         let mut all = Self { are_local, earlier, ..Self::default() };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         for batch in batches(jobs, cores.min(BUILDS_MAX)) {
+            let is_alone = batch.len() == 1;
             let mut builds = Vec::new();
             for job in &batch {
                 output::print(&format!("{}: building {}\n", job.name, job.image))?;
-                builds.push(toolchain.build(job, platform.as_deref(), batch.len() == 1));
+                builds.push(match job.twin.and_then(|twin| all.names.get(twin)) {
+                    Some(same) => build::adopt(same.clone(), &job.image).left_future(),
+                    None => toolchain.build(job, platform.as_deref(), is_alone).right_future(),
+                });
             }
 
             for (Job { name, image, .. }, built) in batch.iter().zip(join_all(builds).await) {
