@@ -30,9 +30,13 @@ impl Format {
         text
     }
 
+    fn is_too_late(&self, timestamp: &[u8]) -> bool {
+        self.until.as_deref().is_some_and(|until| timestamp > until)
+    }
+
     fn append(&self, prefix: &str, line: &[u8], text: &mut Vec<u8>) {
         let timestamp = leading_timestamp(line).unwrap_or_default();
-        if self.until.as_deref().is_some_and(|until| timestamp > until) {
+        if self.is_too_late(timestamp) {
             return;
         }
 
@@ -62,8 +66,9 @@ impl Source {
         Self { prefix, lines, received: Bytes::new(), offset: 0, timestamp, is_cut_off: false }
     }
 
-    /// Waits for the next line and returns its timestamp, or `None` at the end of the log.
-    async fn next_timestamp(&mut self) -> Option<[u8; TIMESTAMP_BYTES]> {
+    /// Waits for the next line and returns its timestamp, or `None` at the end of the log. As in Docker, the
+    /// first line that is too late ends it.
+    async fn next_timestamp(&mut self, format: &Format) -> Option<[u8; TIMESTAMP_BYTES]> {
         if self.offset == self.received.len() {
             self.offset = 0;
             self.received = match self.lines.next().await? {
@@ -78,6 +83,11 @@ impl Source {
 
         if let Some(timestamp) = leading_timestamp(&self.received[self.offset..]) {
             self.timestamp.copy_from_slice(timestamp);
+        }
+        if format.is_too_late(&self.timestamp) {
+            // Unread data of an open request could block the connection that the logs share.
+            self.lines = futures::stream::empty().boxed();
+            return None;
         }
         Some(self.timestamp)
     }
@@ -98,7 +108,7 @@ pub(super) async fn merge(
 ) -> Result<bool> {
     let mut waiting = BinaryHeap::new();
     for (index, source) in sources.iter_mut().enumerate() {
-        waiting.extend(source.next_timestamp().await.map(|time| Reverse((time, index))));
+        waiting.extend(source.next_timestamp(format).await.map(|time| Reverse((time, index))));
     }
 
     let mut text = Vec::new();
@@ -110,7 +120,7 @@ pub(super) async fn merge(
             text.clear();
         }
 
-        if let Some(time) = source.next_timestamp().await {
+        if let Some(time) = source.next_timestamp(format).await {
             waiting.push(Reverse((time, index)));
         }
     }
@@ -143,6 +153,21 @@ mod tests {
 
         format.hides_timestamps = false;
         assert!(format.apply("", log.as_bytes()).starts_with(at(1, "early\n").as_bytes()));
+    }
+
+    #[tokio::test]
+    async fn nothing_is_read_after_the_first_line_that_is_too_late() {
+        let chunks = [Ok((at(1, "early\n") + &at(3, "late\n")).into()), Err(anyhow!("unread"))];
+        let sources = vec![Source::new(String::new(), futures::stream::iter(chunks).boxed())];
+        let format = Format { hides_timestamps: true, until: Some(at(2, "").into()) };
+
+        let mut printed = Vec::new();
+        let mut print = |text: &[u8]| -> Result<()> {
+            printed.extend_from_slice(text);
+            Ok(())
+        };
+        assert!(merge(sources, &format, &mut print).await.unwrap());
+        assert_eq!(printed, b"early\n");
     }
 
     #[tokio::test]
