@@ -81,7 +81,7 @@ pub(super) async fn until_stored(
 }
 
 pub(super) fn waiting_for(name: &str) -> String {
-    format!("waiting until `stack deploy` has pushed {name}")
+    format!("waiting until `stack deploy` has pushed {name}; if it has ended, deploy again")
 }
 
 pub(super) fn never_stored(name: &str) -> String {

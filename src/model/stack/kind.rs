@@ -316,6 +316,12 @@ impl StackStatus {
         self.deployment.as_ref().is_some_and(|rollout| rollout.outcome == Outcome::Deploying)
     }
 
+    /// Returns what the deployment in progress is doing or waiting for, if it says so.
+    pub(crate) fn deployment_activity(&self) -> Option<&str> {
+        let rollout = self.deployment.as_ref().filter(|_rollout| self.is_deploying())?;
+        Some(rollout.message.as_str()).filter(|message| !message.is_empty())
+    }
+
     pub(crate) fn is_operating(&self) -> bool {
         self.operation.as_ref().is_some_and(OperationProgress::is_in_progress)
     }

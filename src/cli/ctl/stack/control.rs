@@ -150,6 +150,9 @@ async fn idle_within(
     }
 
     notice!("Waiting until the stack's latest request has ended.");
+    if let Some(activity) = object.status.deployment_activity() {
+        notice!("That request says: {activity}");
+    }
     tokio::time::timeout(patience, stack.wait_for(&object, is_idle)).await.ok().transpose()
 }
 

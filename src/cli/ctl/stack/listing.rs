@@ -108,8 +108,17 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
             .into()
         });
     print_table(&["NAME", "NAMESPACE", "SERVICES READY", "STATE", "IMAGES"], rows)?;
+    report_waiting_deployments(&objects);
     report_undeployed_commits(&objects);
     Ok(())
+}
+
+fn report_waiting_deployments(objects: &[StackObject]) {
+    for object in objects {
+        if let Some(activity) = object.status.deployment_activity() {
+            notice!("{}: {activity}", object.stack_name());
+        }
+    }
 }
 
 fn report_undeployed_commits(objects: &[StackObject]) {
