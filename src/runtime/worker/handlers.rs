@@ -28,6 +28,7 @@ impl Worker {
         let mut attempts = BTreeMap::<String, Vec<Container>>::new();
         for container in containers {
             let Some(name) = container.labels.get(labels::CONTAINER).cloned() else { continue };
+            let container = self.without_early_verdict(&name, container);
             match name.as_str() {
                 labels::SANDBOX_NAME => sandboxes.push(container),
                 _ => attempts.entry(name).or_default().push(container),
@@ -198,6 +199,7 @@ impl Worker {
             return;
         }
 
+        let container = self.without_early_verdict(name, container);
         let list = self.attempts.entry(name.to_owned()).or_default();
         match list.iter_mut().find(|known| known.id == container.id) {
             Some(known) if matches!(known.state, State::Exited { .. }) => {}
@@ -211,6 +213,21 @@ impl Worker {
             }
         }
         self.sync_derived_state();
+    }
+
+    /// Shows a container whose start has failed as only created, until the operation on it has ended.
+    ///
+    /// That operation may have ended the start itself, to repeat it in another shim. The exit would count as
+    /// a run, and fail a pod that never restarts.
+    fn without_early_verdict(&self, name: &str, mut container: Container) -> Container {
+        let mut known = self.attempts.get(name).into_iter().flatten();
+        if self.busy.contains(name)
+            && matches!(container.state, State::Exited { started_at: None, .. })
+            && !known.any(|own| own.id == container.id && plan::exit_code(Some(own)).is_some())
+        {
+            container.state = State::Created;
+        }
+        container
     }
 
     pub(super) fn handle_operation_result(&mut self, done: OperationResult) {

@@ -60,6 +60,40 @@ async fn a_running_container_has_its_waiting_reason_cleared() {
 }
 
 #[tokio::test]
+async fn a_failed_start_is_an_exit_only_once_its_operation_has_ended() {
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let mut worker = new_worker(&fixture, &tasks);
+    let state = State::Exited {
+        code: 137,
+        started_at: None,
+        finished_at: Timestamp::UNIX_EPOCH,
+        oom: false,
+        error: "cannot start a stopped process".to_owned(),
+    };
+    let failed = Container { state, ..running_container() };
+    let exit_code = |worker: &Worker| plan::exit_code(plan::newest(&worker.attempts, "main"));
+
+    worker.busy.insert("main".to_owned());
+    worker.replace_known_containers(vec![failed.clone()]);
+    assert_eq!(exit_code(&worker), None);
+    worker.replace_known_containers(Vec::new());
+    assert_eq!(exit_code(&worker), None, "a discarded start is no run");
+
+    let waiting = Waiting { reason: "RunContainerError".to_owned(), message: String::new() };
+    let error = StartError { waiting, retry: None, container: Some(Box::new(failed.clone())) };
+    worker.handle_operation_result(OperationResult::Start {
+        name: "main".to_owned(),
+        result: Err(error),
+    });
+    assert_eq!(exit_code(&worker), Some(137));
+
+    worker.busy.insert("main".to_owned());
+    worker.replace_known_containers(vec![failed]);
+    assert_eq!(exit_code(&worker), Some(137), "the next start keeps the earlier exit");
+    tasks.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_cluster_restore_cancels_the_termination_of_a_pod() {
     let (fixture, tasks) = (Fixture::new(), Tasks::new());
     let mut worker = new_worker(&fixture, &tasks);
