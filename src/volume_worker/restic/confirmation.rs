@@ -42,8 +42,11 @@ fn has_snapshots(restic: &Restic<'_>, ids: &[String]) -> Result<bool> {
     let mut arguments = vec!["stats", "--json", "--mode=raw-data"];
     arguments.extend(ids.iter().map(String::as_str));
 
-    // restic only warns of a snapshot that it does not find.
-    let json = restic.query(&arguments)?;
+    // restic only warns of a snapshot that it does not find, and has many words for one that it cannot read.
+    let json = match restic.query(&arguments) {
+        Err(error) if error.is(Cause::Other) || error.is(Cause::Overtaken) => return Ok(false),
+        json => json?,
+    };
     Ok(serde_json::from_str::<Statistics>(&json)?.snapshots_count == ids.len())
 }
 

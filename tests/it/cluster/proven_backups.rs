@@ -77,8 +77,7 @@ fn a_backup_on_request_never_counts_on_data_that_the_repository_has_lost() {
     });
     site.on_host("find backups/volumes/data -type f -size +100k -delete");
 
-    // Requests fail until the index has been rebuilt.
-    eventually("a backup succeeds", || site.0.try_ctl("volume backup data").ok());
+    assert!(!site.0.ctl("volume backup data").contains("nothing has changed"));
     assert!(site.0.ctl("volume verify data").contains("has passed the pod's check"));
 }
 

@@ -101,11 +101,16 @@ async fn back_up_together(
         previous: request.map(|recent| recent.for_volumes(&origins)).unwrap_or_default(),
         ..BackupOptions::default()
     };
+
+    // Only a comparison with recent backups is quick enough to gain from running beside the check.
+    if let Some(recent) = request.filter(|_recent| options.previous.is_empty()) {
+        recent.examine(state).await?;
+    }
     let mut backups = run_in_turn(state, &origins, options, on_progress).await?;
 
     // The node has not looked for the data that the repository should already have.
     if let Some(recent) = request
-        && !recent.accepts(state, &backups).await
+        && !recent.accepts(state, &backups).await?
     {
         let options = BackupOptions { is_manual: true, ..BackupOptions::default() };
         backups = run_in_turn(state, &origins, options, on_progress).await?;

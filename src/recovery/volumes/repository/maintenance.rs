@@ -321,7 +321,14 @@ impl Maintenance {
 
         if let Verification::Damaged(damage) = &outcome {
             self.verification.failed(damage);
-            self.rebuild_index(record).await?;
+
+            // The announcement starts backups, which must wait for the new index.
+            let state = self.state.clone();
+            rebuild_index(&state, || {
+                self.announce_damage(record);
+                self.wake_claims();
+            })
+            .await?;
         }
         self.announce_damage(record);
         self.wake_claims();
@@ -349,32 +356,6 @@ impl Maintenance {
         for claim in self.state.caches.claims.keys() {
             self.state.lanes.clear_history(&claim, Lane::Backup);
         }
-    }
-
-    /// Rebuilds the index, so that the next backups store lost data again. If that fails, those backups fail
-    /// when they are read back.
-    async fn rebuild_index(&mut self, record: &Record) -> Result<()> {
-        let state = self.state.clone();
-        let identity = (state.identity)();
-        if identity.is_copy() {
-            return Ok(());
-        }
-
-        // The announcement starts backups, which must wait for the new index.
-        let exclusive = wait_until_idle(&state, Instant::now() + REBUILD_PATIENCE).await;
-        self.announce_damage(record);
-        self.wake_claims();
-
-        if exclusive.is_some() {
-            let job = Job::RebuildIndex { repository: access(&state).await?, cluster: identity.id };
-            match run_here(&job).await {
-                Ok(_) => tracing::info!("rebuilt the index of the damaged backup repository"),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to rebuild the backup repository's index")
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Asks the planner which backups may go. None may while damage is suspected.
@@ -475,6 +456,27 @@ impl Maintenance {
         self.state.client.patch(&target, PatchKind::Apply, map, &options).await?;
         Ok(())
     }
+}
+
+/// Rebuilds the index, so that the next backups store lost data again. If that fails, those backups fail when
+/// they are read back. `on_turn` is called when the wait for other jobs has ended.
+pub(super) async fn rebuild_index(state: &State, on_turn: impl FnOnce() + Send) -> Result<()> {
+    let identity = (state.identity)();
+    if identity.is_copy() {
+        return Ok(());
+    }
+
+    let exclusive = wait_until_idle(state, Instant::now() + REBUILD_PATIENCE).await;
+    on_turn();
+
+    if exclusive.is_some() {
+        let job = Job::RebuildIndex { repository: access(state).await?, cluster: identity.id };
+        match run_here(&job).await {
+            Ok(_) => tracing::info!("rebuilt the index of the damaged backup repository"),
+            Err(error) => tracing::warn!(%error, "failed to rebuild the backup repository's index"),
+        }
+    }
+    Ok(())
 }
 
 /// Takes the repository for this task alone, unless jobs use it until `deadline`.

@@ -3,13 +3,14 @@
 //! A recent backup on request stands for a new one if its volume has not changed. Each command of restic
 //! takes half a second to derive the key from the password. So while the nodes compare the volumes with those
 //! backups, one job confirms that the repository still has all of them. If it does not, the nodes make new
-//! backups. A request without recent backups runs that job after its first new backup.
+//! backups. A request without recent backups runs that job first.
 
 use futures::future::{try_join, try_join_all};
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
+use super::maintenance::rebuild_index;
 use super::{access, has_lost_newest, read_settings, report_damage};
 use crate::client::{ListOptions, Target};
 use crate::model::stack::kind::Stack;
@@ -39,8 +40,8 @@ pub(in crate::recovery::volumes) struct RecentBackups {
 #[derive(Clone, Copy)]
 enum Finding {
     Whole,
-    /// A recent backup is gone, or the repository could not be examined.
-    Unconfirmed,
+    /// It has all data that its index names, but not all recent backups.
+    BackupGone,
     /// Data is lost, to which a new backup may refer too.
     Damaged,
 }
@@ -76,45 +77,50 @@ impl RecentBackups {
         self.backups.iter().any(|backup| short_id(&backup.id) == short_id(id))
     }
 
-    /// Confirms the recent backups before anybody needs the result. It never returns.
+    /// Examines the repository before anybody needs the result. It never returns.
     pub async fn confirm_ahead<T>(&self, state: &State) -> T {
         if !self.backups.is_empty() {
-            self.finding(state).await;
+            // Whoever needs the result repeats a check that has failed.
+            self.examine(state).await.ok();
         }
         std::future::pending().await
     }
 
+    /// Examines the repository once. If it has lost data, the request's later backups are read back.
+    pub(super) async fn examine(&self, state: &State) -> Result<()> {
+        self.finding(state).await.map(drop)
+    }
+
     /// Whether the backups with which a node has answered can be relied on.
-    pub(super) async fn accepts(&self, state: &State, answer: &[Backup]) -> bool {
+    pub(super) async fn accepts(&self, state: &State, answer: &[Backup]) -> Result<bool> {
         if answer.iter().all(|backup| backup.was_read_back) {
-            return true;
+            return Ok(true);
         }
 
-        match self.finding(state).await {
+        Ok(match self.finding(state).await? {
             Finding::Whole => true,
-            Finding::Unconfirmed => !answer.iter().any(|backup| self.contains(&backup.id)),
+            Finding::BackupGone => !answer.iter().any(|backup| self.contains(&backup.id)),
             Finding::Damaged => false,
-        }
+        })
     }
 
-    async fn finding(&self, state: &State) -> Finding {
-        *self.finding.get_or_init(|| self.confirm_or_report(state)).await
+    async fn finding(&self, state: &State) -> Result<Finding> {
+        self.finding.get_or_try_init(|| self.confirm_or_mend(state)).await.copied()
     }
 
-    async fn confirm_or_report(&self, state: &State) -> Finding {
+    async fn confirm_or_mend(&self, state: &State) -> Result<Finding> {
         let error = match self.confirm(state).await {
-            Ok(true) => return Finding::Whole,
-            Ok(false) => return Finding::Unconfirmed,
-            Err(error) => error,
+            Ok(true) => return Ok(Finding::Whole),
+            Ok(false) => return Ok(Finding::BackupGone),
+            Err(error) if error.shows_damage() => error,
+            Err(error) => return Err(error),
         };
-        tracing::info!(%error, "failed to confirm the backups of a request");
-        if !error.shows_damage() {
-            return Finding::Unconfirmed;
-        }
+        tracing::warn!(%error, "the backup repository has lost data");
 
-        // This has the next backups read back, and the index rebuilt.
+        // The report starts a verification, which would take a changing index for further damage.
+        rebuild_index(state, || {}).await?;
         self.volumes.iter().for_each(|volume| report_damage(state, volume));
-        Finding::Damaged
+        Ok(Finding::Damaged)
     }
 
     async fn confirm(&self, state: &State) -> Result<bool> {
