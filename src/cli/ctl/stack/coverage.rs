@@ -150,7 +150,7 @@ impl Coverage {
 
         let are_on =
             are_on || self.claims.iter().any(|claim| claim_condition(claim, BACKED_UP).is_some());
-        let mut rows = vec![["STACK", "DATA", "SIZE", "BACKED UP"].map(str::to_owned).to_vec()];
+        let mut rows = vec![["STACK", "DATA", "SIZE", "GETS BACKUPS"].map(str::to_owned).to_vec()];
         for claim in &self.claims {
             let verdict = match protection(claim) {
                 Protection::Covered if are_on => "yes",
