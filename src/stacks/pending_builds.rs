@@ -81,7 +81,9 @@ pub(super) async fn until_stored(
 }
 
 pub(super) fn waiting_for(name: &str) -> String {
-    format!("waiting until `stack deploy` has pushed {name}; if it has ended, deploy again")
+    format!(
+        "waiting until `stack deploy` has pushed {name}; an interrupted push needs a new `deploy`"
+    )
 }
 
 pub(super) fn never_stored(name: &str) -> String {

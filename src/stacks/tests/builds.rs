@@ -63,7 +63,9 @@ async fn only_a_new_service_starts_before_its_build_is_stored() {
     assert_eq!(stack.outcome().await, Outcome::Deploying);
     assert_eq!(stack.world.events, ["start web 1"]);
     assert!(!stack.stack().unwrap().status.deployment.unwrap().services["web"].is_settled);
-    assert!(stack.stack().unwrap().status.deployment_activity().unwrap().contains("deploy again"));
+    assert!(
+        stack.stack().unwrap().status.deployment_activity().unwrap().contains("interrupted push")
+    );
     stack.push("1", "1").await;
     assert_eq!(stack.outcome().await, Outcome::Succeeded);
 

@@ -1,5 +1,6 @@
 //! `stack stop`, `start` and `restart`: submit an operation, and follow it.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -150,10 +151,19 @@ async fn idle_within(
     }
 
     notice!("Waiting until the stack's latest request has ended.");
-    if let Some(activity) = object.status.deployment_activity() {
-        notice!("That request says: {activity}");
-    }
-    tokio::time::timeout(patience, stack.wait_for(&object, is_idle)).await.ok().transpose()
+    let explained = Once::new();
+    let explain = |latest: &StackObject| {
+        if let Some(activity) = latest.status.deployment_activity() {
+            explained.call_once(|| notice!("That request says: {activity}"));
+        }
+    };
+
+    explain(&object);
+    let idle = stack.wait_for(&object, |latest| {
+        explain(latest);
+        is_idle(latest)
+    });
+    tokio::time::timeout(patience, idle).await.ok().transpose()
 }
 
 /// For a request that must not overtake another one.

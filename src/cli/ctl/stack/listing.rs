@@ -116,7 +116,7 @@ pub(crate) async fn print_stacks(global: &GlobalFlags) -> Result<()> {
 fn report_waiting_deployments(objects: &[StackObject]) {
     for object in objects {
         if let Some(activity) = object.status.deployment_activity() {
-            notice!("{}: {activity}", object.stack_name());
+            notice!("{}/{}: {activity}", object.namespace(), object.stack_name());
         }
     }
 }
