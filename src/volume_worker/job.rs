@@ -51,8 +51,8 @@ pub(crate) enum Job {
     Seed { repository: Repository },
     /// Results in all complete [`Backup`]s.
     List { repository: Repository },
-    /// Results in whether the repository has all these backups. It fails if it finds one incomplete, or if
-    /// any data that the index names is gone.
+    /// Results in whether the repository has all these backups whole. It fails if it finds damage, such as
+    /// data that the index names but that is gone.
     Confirm { repository: Repository, ids: Vec<String> },
     /// Removes these backups, and the remains of the owner's interrupted ones. With `prune`, it also frees
     /// their space. No other job of this cluster may use the repository meanwhile. Results in false if

@@ -21,8 +21,8 @@ struct Statistics {
     snapshots_count: usize,
 }
 
-/// Whether the repository has all these snapshots. It fails unless their directories can be read, the index
-/// has all their data, and the repository has every pack that the index names.
+/// Whether the repository has all these snapshots with their directories, and the index has all their data.
+/// It fails if a pack is gone that the index names.
 pub(crate) fn confirm(repository: &Repository, ids: &[String]) -> Result<bool> {
     let restic = Restic::new(repository)?;
 
