@@ -5,6 +5,8 @@ them alike. Run it through scripts/bench, in a network namespace. See benches/RE
 """
 
 import argparse
+import itertools
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -12,10 +14,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import apiserver
 import ingress_peers as peers
+import patches
 from apiserver import CONFIG_MAP, ROUTE, ROUTES, Server, spread
 
 import ingress
@@ -23,6 +27,7 @@ import ingress
 CLIENTS = 8
 FIRST_API_PORT = 26443
 LISTED = 2000
+PATCHES = 400
 INGRESS_ROUTES = 5000
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 LISTED_MAPS = "/api/v1/namespaces/kube-public/configmaps"
@@ -89,6 +94,24 @@ def compare_api(directory: Path, programs: list[str], rounds: int) -> None:
             report(operation.name, measured[1:])
 
 
+def compare_patches(directory: Path, programs: list[str], rounds: int) -> None:
+    """Measures the patches of large pods, as `patches.py` does beside kube-apiserver."""
+    with ExitStack() as stack:
+        servers = []
+        for number, program in enumerate(programs):
+            work = directory / f"patches{number}"
+            work.mkdir()
+            servers.append(apiserver.start_clusterd(stack, work, program, FIRST_API_PORT + number))
+            patches.create_pods(stack, servers[-1])
+
+        kinds = (patches.STATUS, patches.ANNOTATION, patches.LABEL, patches.APPLY)
+        for (format_name, media_type), kind in itertools.product(patches.FORMATS.items(), kinds):
+            measure = partial(patches.measure_round, kind=kind, media_type=media_type, patches=PATCHES)
+            with ThreadPoolExecutor() as pool:
+                measured = [[1000 * millis for millis in pool.map(measure, servers)] for _ in range(rounds + 1)]
+            report(f"{kind.name} with {format_name} clients", measured[1:])
+
+
 def serve_ingress(work: Path, address: str, program: str) -> None:
     """Starts a node, and prints microseconds for each protocol that it reads. Runs in a new network namespace."""
     for line in ("link add out type veth peer name far", f"address add {address}/24 dev out"):
@@ -150,20 +173,25 @@ def main() -> None:
     parser.add_argument("clusterd", help="the executable to measure")
     parser.add_argument("address", help="the node's address")
     parser.add_argument("earlier", help="the executable to compare it with")
-    parser.add_argument("--only", choices=("api", "ingress"), help="one part of the benchmark")
+    parser.add_argument("--only", choices=("api", "patches", "ingress"), help="one part of the benchmark")
     parser.add_argument("--rounds", type=int, default=9, help="counted rounds")
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
 
-    programs = [options.clusterd, options.earlier]
     with tempfile.TemporaryDirectory() as directory:
         if options.serve:
             serve_ingress(Path(directory), options.address, options.clusterd)
             return
 
-        if options.only != "ingress":
+        # The same executable's speed depends on how its file came into the page cache, so both are copied.
+        originals = {"new": options.clusterd, "earlier": options.earlier}
+        programs = [shutil.copy(path, f"{directory}/{name}") for name, path in originals.items()]
+
+        if options.only in (None, "api"):
             compare_api(Path(directory), programs, options.rounds)
-        if options.only != "api":
+        if options.only in (None, "patches"):
+            compare_patches(Path(directory), programs, options.rounds)
+        if options.only in (None, "ingress"):
             compare_ingress(options.address, programs, options.rounds)
 
 
