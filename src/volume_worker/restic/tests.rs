@@ -392,7 +392,7 @@ fn a_backup_is_not_confirmed_without_its_snapshot_or_the_index_of_its_data() {
 
     fixture.shell("find ../repository/data -type f -size +100k -delete");
     rebuild_index(&fixture.repository, "own").unwrap();
-    assert!(!matches!(confirm(&fixture.repository, &ids[..1]), Ok(true)));
+    assert!(!confirm(&fixture.repository, &ids[..1]).unwrap());
 }
 
 #[test]
